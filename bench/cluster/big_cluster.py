@@ -9,10 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from infctl.store.codec import Record
-from infctl.store.gateway_records import GatewayRecord, LaunchLoad
-from infctl.store.gpu_records import GpuRecord
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     Condition,
     EndpointRecord,
     EventRecord,
@@ -25,6 +23,8 @@ from infctl.store.records import (
     PoolSpec,
     StreamRecord,
 )
+from infctl.store.records.gateways import GatewayRecord, LaunchLoad
+from infctl.store.records.gpus import GpuRecord
 from infctl.store.stamp import now_text
 
 GPUS = 8

@@ -27,7 +27,7 @@ from infctl.ports.store import Put
 from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, EventRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
 from infctl_daemon.gateway.components import LEASE_ROTATION, RECORD_TTL

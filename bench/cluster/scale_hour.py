@@ -30,7 +30,7 @@ from infctl.domain.errors import Compacted
 from infctl.ports.store import Put
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
 from infctl_daemon.gateway.components import LEASE_ROTATION, RECORD_TTL
 from infctl_daemon.gateway.journal.budget import COMPACT_ABOVE, MAX_TOTAL

@@ -18,10 +18,10 @@ from bench.cluster.big_cluster import Size
 from infctl.adapters.etcd import EtcdStore
 from infctl.ports.store import Delete, Events, Op, Put, WatchItem
 from infctl.store.codec import encode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify
-from infctl.store.records import FaultNotice, GroupSpec
+from infctl.store.records.cluster import FaultNotice, GroupSpec
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 from infctl_daemon.node.cluster.relay import NotificationRelay
 from infctl_daemon.node.cluster.watcher import StoreWatcher

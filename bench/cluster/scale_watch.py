@@ -25,7 +25,7 @@ from infctl.ports.store import Store
 from infctl.store import stamp
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice
+from infctl.store.records.cluster import EventRecord, FaultNotice
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.node.cluster.node_watcher import NodeWatcher

@@ -35,7 +35,7 @@ from bench.gateway.overhead import CPU_BUDGET, TTFT_BUDGET_MS
 from bench.harness import peers, verdict
 from bench.harness.long_timeouts import tolerant_cluster
 from bench.harness.report import make_report
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clusters.cluster import Cluster
 from tests.support.network.certs import Authority

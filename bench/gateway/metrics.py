@@ -24,7 +24,7 @@ from bench.gateway.side_by_side import SIM, compare, median_cost, side_of
 from bench.harness.long_timeouts import tolerant_cluster
 from bench.harness.report import make_report, quantile, spread
 from infctl.store.codec import decode, encode
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from tests.support.clusters.cluster import Cluster
 
 

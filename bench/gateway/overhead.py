@@ -28,7 +28,7 @@ from bench.harness import peers, steal_time, verdict
 from bench.harness.long_timeouts import gateway_command, tolerant_cluster
 from bench.harness.report import make_report
 from infctl.store.codec import decode
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from tests.support.clusters.cluster import Cluster
 
 STEP = 0.01  # seconds per token, raised if all streams together would exceed MAX_TOKENS_PER_SECOND tokens per second

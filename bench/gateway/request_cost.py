@@ -30,7 +30,7 @@ from bench.harness import peers, verdict
 from bench.harness.long_timeouts import tolerant_cluster
 from bench.harness.report import make_report
 from infctl.store.codec import decode
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import body, until
 from tests.support.clusters.cluster import Cluster

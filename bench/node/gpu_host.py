@@ -20,7 +20,7 @@ from infctl.client.local.cluster import program
 from infctl.ports.store import Events
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, Host, NodeStatus, PoolSpec, Restart
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, Host, NodeStatus, PoolSpec, Restart
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile

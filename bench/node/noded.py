@@ -35,7 +35,7 @@ from infctl.client.local.cluster import program
 from infctl.ports.store import Events
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, GroupSpec, PoolSpec, Restart
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, GroupSpec, PoolSpec, Restart
 
 MODEL = "m"
 GROUPS = 8

@@ -33,7 +33,7 @@ from infctl.client.local.cluster import ClusterAddresses, LocalCluster
 from infctl.client.local.plan import MODEL, Engine, Layout
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice, GroupStatus
+from infctl.store.records.cluster import EventRecord, FaultNotice, GroupStatus
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from bench.harness.report import spread
 from bench.recovery.arrivals import Arrivals, pause
 from bench.recovery.curve import Replay, curve
 from infctl.store.codec import decode
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from tests.support.clusters.cluster import Cluster
 
 STEP = 0.5  # seconds per token

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from bench.recovery.arrivals import Reader
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster
 

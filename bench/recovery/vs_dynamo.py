@@ -24,7 +24,7 @@ import psutil
 from bench.harness import peers
 from bench.recovery.arrivals import Arrivals, pause
 from bench.recovery.dynamo import Dynamo
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from tests.support.clusters.cluster import Cluster, running
 
 STEP = 0.02  # seconds

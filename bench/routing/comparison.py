@@ -64,7 +64,7 @@ from bench.routing.workloads import (
 )
 from infctl.adapters.free_port import free_ports
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from infctl_daemon.engine.sim.model import CONTEXT, write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, running

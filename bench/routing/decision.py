@@ -11,7 +11,7 @@ from typing import Any
 
 from infctl.domain.routing.prefix import block_hashes
 from infctl.domain.routing.selection import Requirements
-from infctl.store.records import EndpointRecord, Secret
+from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
 from infctl_daemon.gateway.streams.ports import Placement

@@ -23,7 +23,7 @@ from infctl.client.state.read import read_prefixes, read_snapshot
 from infctl.domain.errors import InfctlError, StoreError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from infctl.view.documents.build import as_list, documents
 from infctl.view.kinds import Kind
 from infctl.view.state.pool_problems import controller_problems

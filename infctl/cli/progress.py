@@ -31,9 +31,9 @@ from infctl.domain.operations.drain_forecast import Forecast
 from infctl.domain.operations.intents import State
 from infctl.ports.store import Store
 from infctl.store.gateway_workers import group_workers
-from infctl.store.intent_records import DrainProgress, IntentStatus
 from infctl.store.intent_timer import START_WITHIN
 from infctl.store.keys import Keys
+from infctl.store.records.intents import DrainProgress, IntentStatus
 from infctl.view.humanize import clock, duration
 from infctl.view.state.drains import is_over
 

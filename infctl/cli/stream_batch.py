@@ -23,7 +23,7 @@ from infctl.view.streams.outcomes import as_documents
 if TYPE_CHECKING:
     from infctl.ports.store import Store
     from infctl.store.keys import Keys
-    from infctl.store.records import StreamRecord
+    from infctl.store.records.cluster import StreamRecord
     from infctl.view.state.snapshot import Snapshot
 
 PROGRESS_INTERVAL_S = 5.0

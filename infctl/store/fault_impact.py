@@ -10,7 +10,7 @@ from typing import Any
 from infctl.domain.causes import traits
 from infctl.domain.operations.slo import Bystanders, FaultImpact
 from infctl.store import stamp
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 
 KIND = "fault.absorbed"
 

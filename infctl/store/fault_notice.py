@@ -10,7 +10,7 @@ import msgspec
 from infctl.ports.store import Delete, Op, Put
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice, LaunchRecord
+from infctl.store.records.cluster import EventRecord, FaultNotice, LaunchRecord
 
 
 def withdrawal_ops(keys: Keys, group: str) -> list[Op]:

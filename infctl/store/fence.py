@@ -11,7 +11,7 @@ from infctl.ports.store import Compare, Op, Put
 from infctl.store.codec import encode
 from infctl.store.fault_notice import launch_end_ops, withdrawal_ops
 from infctl.store.keys import Keys
-from infctl.store.records import FaultNotice, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.cluster import FaultNotice, Generation, GroupSpec, LaunchRecord
 from infctl.store.stamp import fault_id, now_ms, now_text
 
 BY_INFCTL = "@infctl"  # the owner of a generation, or executor of an intent, that is no node

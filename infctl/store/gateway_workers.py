@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 
 # of these, and of times in milliseconds, the highest counts; other numbers are summed
 _NOT_SUMMED = frozenset({"gateways", "snapshot_revision", "resting"})

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from infctl.domain.errors import LeaseLost
 from infctl.ports.store import Store
-from infctl.store.intent_records import Intent
+from infctl.store.records.intents import Intent
 from infctl.store.stamp import now_ms
 
 START_WITHIN = 600.0

@@ -14,9 +14,9 @@ from infctl.domain.model import Role
 from infctl.domain.operations.planner.spec import SleepState
 from infctl.domain.request.launch_wait import Forecast, Prospect
 from infctl.store.codec import Record
-from infctl.store.controller_records import CONTROLLER, ControllerPause, Leader, PoolStatus
-from infctl.store.intent_records import Hold
-from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
+from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
+from infctl.store.records.controller import CONTROLLER, ControllerPause, Leader, PoolStatus
+from infctl.store.records.intents import Hold
 from infctl.store.stamp import ms_of
 
 _STARTING = ALIVE - {Phase.READY}

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Protocol
 
 from infctl.domain.engine.hub import Repo, repo_of, tokenizer_repo_of
-from infctl.store.controller_records import PoolStatus
-from infctl.store.model_records import ModelCopy
-from infctl.store.records import EndpointRecord, GroupSpec, ModelCommit, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, ModelCommit, PoolSpec
+from infctl.store.records.controller import PoolStatus
+from infctl.store.records.models import ModelCopy
 
 
 class ModelRecords(Protocol):

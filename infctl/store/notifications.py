@@ -13,9 +13,9 @@ import msgspec
 
 from infctl.ports.store import Put, Store
 from infctl.store.codec import Record, encode
-from infctl.store.intent_records import Intent
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.intents import Intent
 
 MAX_NODES = 100  # etcd allows 128 operations in a transaction; the leader notifies any further nodes
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from infctl.domain.operations.intents import CLOSED
 from infctl.ports.store import Compare, Get, Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.intent_records import Disruption, Disruptions, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.intents import Disruption, Disruptions, Intent, IntentStatus
 
 
 @dataclass(slots=True)

@@ -12,8 +12,8 @@ from itertools import product
 import msgspec
 from msgspec.structs import asdict, replace
 
-from infctl.store.controller_records import PoolRevision, PoolStatus, RevisionSettings
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
+from infctl.store.records.controller import PoolRevision, PoolStatus, RevisionSettings
 from infctl.store.spec_hash import template_hash
 
 

@@ -4,50 +4,50 @@ from __future__ import annotations
 
 import re
 
-from infctl.store import records
 from infctl.store.codec import Record
-from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
-from infctl.store.model_records import ModelTask
-from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
+from infctl.store.records import cluster
+from infctl.store.records.controller import ControllerPause, Leader, PoolStatus, RolloutControl
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Hold, Intent, IntentStatus
+from infctl.store.records.models import ModelTask
+from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 
 # For each prefix of `Keys`: the rest of the key, the snapshot's field and the record's type.
 # `*` is a name that identifies the record; `_` is one that does not, because launch ids are unique.
 RECORDS: dict[str, list[tuple[str, str, type[Record]]]] = {
     "nodes": [
-        ("*/lease", "node_leases", records.NodeLease),
-        ("*/status", "node_status", records.NodeStatus),
-        ("*/spec", "node_specs", records.NodeSpec),
+        ("*/lease", "node_leases", cluster.NodeLease),
+        ("*/status", "node_status", cluster.NodeStatus),
+        ("*/spec", "node_specs", cluster.NodeSpec),
         ("*/leader", "leaders", Leader),
         ("*/pause", "pauses", ControllerPause),
         ("*/model-tasks/*", "model_tasks", ModelTask),
     ],
     "pools": [
-        ("*/spec", "pools", records.PoolSpec),
+        ("*/spec", "pools", cluster.PoolSpec),
         ("*/status", "pool_status", PoolStatus),
         ("*/rollout", "rollouts", RolloutControl),
-        ("*/answer", "answers", records.KnownAnswer),
+        ("*/answer", "answers", cluster.KnownAnswer),
         ("*/launch-time", "launch_times", LaunchTime),
-        ("*/commits/*", "commits", records.ModelCommit),
+        ("*/commits/*", "commits", cluster.ModelCommit),
     ],
     "groups": [
-        ("*/spec", "groups", records.GroupSpec),
-        ("*/status", "group_status", records.GroupStatus),
+        ("*/spec", "groups", cluster.GroupSpec),
+        ("*/status", "group_status", cluster.GroupStatus),
         ("*/hold", "holds", Hold),
-        ("*/generation", "generations", records.Generation),
-        ("_/launches/*", "launches", records.LaunchRecord),
-        ("_/launches/*/plan", "plans", records.LaunchPlan),
-        ("_/ranks/*/*", "parts", records.RankPart),
+        ("*/generation", "generations", cluster.Generation),
+        ("_/launches/*", "launches", cluster.LaunchRecord),
+        ("_/launches/*/plan", "plans", cluster.LaunchPlan),
+        ("_/ranks/*/*", "parts", cluster.RankPart),
     ],
-    "endpoints": [("*", "endpoints", records.EndpointRecord)],
-    "faults": [("*/*", "faults", records.FaultNotice)],
-    "suspicions": [("*/*/*", "suspicions", records.Suspicion)],
-    "streams": [("*", "streams", records.StreamRecord)],
+    "endpoints": [("*", "endpoints", cluster.EndpointRecord)],
+    "faults": [("*/*", "faults", cluster.FaultNotice)],
+    "suspicions": [("*/*/*", "suspicions", cluster.Suspicion)],
+    "streams": [("*", "streams", cluster.StreamRecord)],
     "gateways": [("*", "gateways", GatewayRecord)],
     "intents": [("*", "intents", Intent), ("*/status/*", "intent_status", IntentStatus)],
-    "events": [("*", "events", records.EventRecord)],
+    "events": [("*", "events", cluster.EventRecord)],
     "verdicts": [
         ("crashes/requests/*", "poison_requests", PoisonRecord),
         ("crashes/limits/*", "load_limits", LoadLimitRecord),

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from infctl.store.kv_store import KvStore
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
+from infctl.store.records.kv_store import KvStore
 
 _DEFAULTS = msgspec.to_builtins(GroupSpec(name="", pool="", node="", model_path="", max_running=0, max_queued=0))
 _NOT_LAUNCH_SETTINGS = {"v", "restart", "drain", "standby", "created_at", "template_hash"}

@@ -14,10 +14,10 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.intent_records import Intent
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
 from infctl.store.stream_lookup import read_patiently
 

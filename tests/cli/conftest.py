@@ -14,10 +14,8 @@ import pytest
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.store.codec import Record, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     Condition,
     EndpointRecord,
     EventRecord,
@@ -31,6 +29,8 @@ from infctl.store.records import (
     PoolSpec,
     StreamRecord,
 )
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.gpus import FindingRecord, GpuRecord
 from tests.support.processes.command import Run
 
 AT = "2026-01-02T03:04:05.678Z"

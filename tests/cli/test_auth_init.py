@@ -18,10 +18,10 @@ from infctl.domain.tools.execution import Claim, State
 from infctl.domain.tools.key import ToolKey
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, NodeStatus, PoolSpec
+from infctl.store.records.cluster import GroupSpec, NodeStatus, PoolSpec
+from infctl.store.records.tools import ToolData
 from infctl.store.roles import Role
 from infctl.store.stamp import now_ms
-from infctl.store.tool_records import ToolData
 from infctl_daemon.gateway.journal.compaction import Compactor
 from infctl_daemon.gateway.tools.ledger import ToolLedger
 from infctl_daemon.gateway.tools.space import LedgerSpace

@@ -12,7 +12,7 @@ import pytest
 
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import NodeSpec, NodeStatus
+from infctl.store.records.cluster import NodeSpec, NodeStatus
 from tests.support.processes.command import Run
 from tests.support.processes.terminal import Terminal
 from tests.support.store.etcd import store_on

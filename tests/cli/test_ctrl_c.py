@@ -7,7 +7,7 @@ import signal
 
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import Generation, LaunchRecord
+from infctl.store.records.cluster import Generation, LaunchRecord
 from tests.cli.conftest import LAUNCH, K, cluster
 from tests.cli.test_watch import infctl as started
 from tests.cli.test_watch import line

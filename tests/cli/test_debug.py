@@ -8,9 +8,9 @@ import tarfile
 from pathlib import Path
 
 from infctl.store.codec import encode
-from infctl.store.controller_records import Leader, PoolRevision, PoolStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, RoleSpec, Secret
+from infctl.store.records.cluster import GroupSpec, RoleSpec, Secret
+from infctl.store.records.controller import Leader, PoolRevision, PoolStatus
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 

@@ -8,7 +8,7 @@ import msgspec
 
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, Generation, GroupSpec, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, PoolSpec
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 

@@ -116,7 +116,7 @@ def test_control_characters_in_records_are_escaped(infctl: Run, endpoint: str) -
 
     from infctl.adapters.etcd import EtcdStore
     from infctl.store.keys import Keys
-    from infctl.store.records import EventRecord, StreamRecord
+    from infctl.store.records.cluster import EventRecord, StreamRecord
 
     keys = Keys("bad")
     stream = StreamRecord(

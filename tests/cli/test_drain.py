@@ -10,9 +10,9 @@ import pytest
 from infctl.cli.multi_target import run_each
 from infctl.domain.errors import InfctlError, PartialFailure
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import NodeStatus
+from infctl.store.records.cluster import NodeStatus
+from infctl.store.records.intents import Intent, IntentStatus
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 

@@ -16,7 +16,7 @@ import pytest
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from tests.support.network.certs import HAVE_OPENSSL, Authority, answering, tls_etcd
 from tests.support.store.etcd import BINARIES
 

@@ -9,9 +9,9 @@ import re
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms, text_of
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on

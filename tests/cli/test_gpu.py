@@ -13,10 +13,10 @@ from aiohttp import web
 from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import NotFound, UsageError
 from infctl.store.codec import Record, decode, encode
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, NodeLease, NodeStatus
+from infctl.store.records.cluster import EventRecord, NodeLease, NodeStatus
+from infctl.store.records.gpus import GpuRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.view.gpu.sample import format_clock_reasons
 from infctl.view.state.gpus import find_gpu
 from infctl.view.state.snapshot import Snapshot

@@ -19,9 +19,9 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.types import FaultClass
 from infctl.store.codec import encode
-from infctl.store.gpu_records import GpuRecord
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice, NodeLease
+from infctl.store.records.cluster import EventRecord, FaultNotice, NodeLease
+from infctl.store.records.gpus import GpuRecord
 from infctl_daemon.gpu.bundle_files import Incident
 from infctl_daemon.gpu.incident import save
 from tests.support.clients.readapi import Daemon, ask, serving

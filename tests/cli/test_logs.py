@@ -16,7 +16,7 @@ from infctl.cli.entry import run
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import Generation, GroupSpec, LaunchRecord, NodeLease
+from infctl.store.records.cluster import Generation, GroupSpec, LaunchRecord, NodeLease
 from infctl_daemon.proc.exit_records import ExitRecord, write
 from tests.support.clients.readapi import KEY, LAUNCH, OLD, Daemon, serving
 from tests.support.network.net import free_ports

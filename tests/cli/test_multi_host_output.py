@@ -18,7 +18,7 @@ from infctl.client.state.read import read_snapshot
 from infctl.ports.store import Delete
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     FaultNotice,
     Generation,
     GroupSpec,

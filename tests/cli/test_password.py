@@ -16,7 +16,7 @@ from infctl.ports.login import PasswordLogin
 from infctl.ports.store import Events
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from tests.support.store.etcd import BINARIES, ETCDCTL
 
 

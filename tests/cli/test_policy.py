@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from infctl.store.codec import encode
-from infctl.store.gpu_records import GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
+from infctl.store.records.gpus import GpuResetPolicy, Policy, XidRule
 from tests.support.processes.command import Run
 from tests.support.processes.terminal import Terminal
 from tests.support.store.etcd import store_on

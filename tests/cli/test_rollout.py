@@ -17,10 +17,10 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.operations.planner.spec import Autoscale, RolloutPolicy
 from infctl.store.codec import Record, decode, encode
-from infctl.store.controller_records import Leader, PoolRevision, PoolStatus, RoleStatus, RolloutControl
-from infctl.store.intent_records import Hold
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.controller import Leader, PoolRevision, PoolStatus, RoleStatus, RolloutControl
+from infctl.store.records.intents import Hold
 from infctl.store.spec_hash import template_hash
 from tests.cli.test_apply import GROUP, POOL, stored_kv
 from tests.cli.test_schemas import shipped

@@ -18,7 +18,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.cli.tree import LazyGroup
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.cli.shell import CommandOutput, Shell
 from tests.cli.test_help import all_commands
 from tests.support.clients.stream_client import Seen, body, until, watch

@@ -19,7 +19,7 @@ import pytest
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import GroupStatus, StreamRecord
+from infctl.store.records.cluster import GroupStatus, StreamRecord
 from infctl.store.stamp import now_text
 from tests.cli.conftest import K, cluster
 from tests.cli.schemas import FOLDER

@@ -16,7 +16,7 @@ async def test_controller_starts_after_install(tmp_path):
     for folder in ("infctl", "daemon"):
         shutil.copytree(TODAY / folder, next_version / folder)
     for module in (next_version / "daemon/infctl_daemon/controller").glob("*.py"):
-        module.write_text("from infctl.store.records import AddedInNextVersion\n")
+        module.write_text("from infctl.store.records.cluster import AddedInNextVersion\n")
 
     async with running(tmp_path, TODAY) as cluster:
         await cluster.start_node()

@@ -17,16 +17,9 @@ from infctl.domain.operations import drain
 from infctl.domain.operations.drain_events import DrainEvent
 from infctl.domain.request import machine as request
 from infctl.domain.request.events import RequestEvent
-from infctl.store import (
-    controller_records,
-    gateway_records,
-    intent_records,
-    notifications,
-    records,
-    stream_records,
-    tool_records,
-)
+from infctl.store import notifications
 from infctl.store.codec import Record, decode
+from infctl.store.records import cluster, controller, gateways, intents, streams, tools
 from infctl_daemon.gateway.routing.snapshot import SnapshotFile
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import StateFile
@@ -35,34 +28,34 @@ from tests.compat.release import TODAY, lost, python
 from tests.support.inputs.recorded_steps import from_wire
 
 RECORDS = {
-    "disruptions/*": intent_records.Disruptions,
-    "endpoints/*": records.EndpointRecord,
-    "events/*": records.EventRecord,
-    "faults/*": records.FaultNotice,
-    "gateways/*": gateway_records.GatewayRecord,
-    "groups/*/generation": records.Generation,
-    "groups/*/hold": intent_records.Hold,
-    "groups/*/launches/*": records.LaunchRecord,
-    "groups/*/spec": records.GroupSpec,
-    "groups/*/status": records.GroupStatus,
-    "idem/*": stream_records.IdemRecord,
-    "intents/*/status/*": intent_records.IntentStatus,
-    "intents/*": intent_records.Intent,
-    "nodes/*/lease": records.NodeLease,
-    "nodes/@controller/leader": controller_records.Leader,
+    "disruptions/*": intents.Disruptions,
+    "endpoints/*": cluster.EndpointRecord,
+    "events/*": cluster.EventRecord,
+    "faults/*": cluster.FaultNotice,
+    "gateways/*": gateways.GatewayRecord,
+    "groups/*/generation": cluster.Generation,
+    "groups/*/hold": intents.Hold,
+    "groups/*/launches/*": cluster.LaunchRecord,
+    "groups/*/spec": cluster.GroupSpec,
+    "groups/*/status": cluster.GroupStatus,
+    "idem/*": streams.IdemRecord,
+    "intents/*/status/*": intents.IntentStatus,
+    "intents/*": intents.Intent,
+    "nodes/*/lease": cluster.NodeLease,
+    "nodes/@controller/leader": controller.Leader,
     "nodes/*/notification": notifications.Notification,
-    "nodes/*/status": records.NodeStatus,
-    "pools/*/answer": records.KnownAnswer,
-    "pools/*/spec": records.PoolSpec,
-    "prompts/*": stream_records.PromptRecord,
-    "responses/@index.*": stream_records.Charge,
+    "nodes/*/status": cluster.NodeStatus,
+    "pools/*/answer": cluster.KnownAnswer,
+    "pools/*/spec": cluster.PoolSpec,
+    "prompts/*": streams.PromptRecord,
+    "responses/@index.*": streams.Charge,
     "responses/*/deleted": Record,
-    "responses/*": stream_records.ResponseRecord,
-    "secrets/*": records.Secret,
-    "streams/*": records.StreamRecord,
-    "tokens/*": stream_records.ListedSegment,
-    "tool-data/*": tool_records.ToolData,
-    "tools/calls/*/record": tool_records.ToolRecord,
+    "responses/*": streams.ResponseRecord,
+    "secrets/*": cluster.Secret,
+    "streams/*": cluster.StreamRecord,
+    "tokens/*": streams.ListedSegment,
+    "tool-data/*": tools.ToolData,
+    "tools/calls/*/record": tools.ToolRecord,
     "tools/counts/*": Record,
 }
 MACHINES = {

@@ -8,7 +8,7 @@ import uuid
 import httpx
 import pytest
 
-from infctl.store.records import HttpOptions
+from infctl.store.records.cluster import HttpOptions
 from infctl_daemon.gateway.protocols.chat.history import ROLES
 from tests.conformance.bodies import BODIES, CHAT, COMPLETION, END, GENERATE, SMALLEST, WITH_PROCESSOR
 from tests.conformance.test_gateway_on_engine import gateway

@@ -21,7 +21,7 @@ import pytest
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, Generation, PoolSpec, Secret
 from tests.conformance.engines import ADMIN_KEY, API_KEY, CONTEXT, MAX_QUEUED, MAX_RUNNING, NAME, REVISION, Engine
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.store.etcd import BINARIES, LiveEtcd

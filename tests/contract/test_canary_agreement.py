@@ -16,7 +16,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, KnownAnswer, PoolSpec
+from infctl.store.records.cluster import GroupSpec, KnownAnswer, PoolSpec
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.canary import Canary, WrongAnswer, arithmetic
 from infctl_daemon.engine.client import EngineClient, GenerateResult, SchedulerLoads

@@ -16,7 +16,7 @@ from infctl.domain.ids import stream_id
 from infctl.ports.store import Compare, Delete, Events, Get, Put, Relist
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until

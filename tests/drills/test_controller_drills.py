@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.records import Drain
+from infctl.store.records.cluster import Drain
 from tests.support.clusters.drills import Dev, failed
 from tests.support.clusters.templated import templated
 

@@ -19,8 +19,8 @@ from infctl.domain.drill.model import Limits
 from infctl.domain.errors import StoreDenied
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clusters.drills import failed
 from tests.support.clusters.serve import Home, serving
 

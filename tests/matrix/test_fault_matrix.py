@@ -22,7 +22,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
-from infctl.store.records import Secret, StreamRecord
+from infctl.store.records.cluster import Secret, StreamRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, orders, promised, stays_on_slow_worker
 from tests.matrix.history import LONG, History, ask

@@ -17,7 +17,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.engine.plugin import provide
 from infctl_daemon.node.launch.endpoint import read_http_options
 from tests.parity.call_syntax import BARE_ARGUMENTS, JSON_LIST

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from infctl.store.codec import decode, encode
-from infctl.store.records import FaultNotice, LaunchRecord
+from infctl.store.records.cluster import FaultNotice, LaunchRecord
 from tests.property.weighted import WeightedModel
 
 Key = tuple[str, ...]

@@ -21,7 +21,7 @@ from infctl.domain.group import member as machine
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member import ALIVE, MAX_FAILED_PROBES, Member, Phase
 from infctl.store.codec import decode
-from infctl.store.records import GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
+from infctl.store.records.cluster import GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.groups.members import MemberRegistry
 from tests.property.launch_store import Key, LaunchStoreModel

@@ -11,7 +11,7 @@ import pytest
 
 from infctl import __version__
 from infctl.adapters.free_port import free_ports
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.openai_load import LIMITS, LongStream, engines, steady_load
 from tests.support.clients.stream_client import until
 from tests.support.processes.real_systemd import PROJECT, RealSystemd

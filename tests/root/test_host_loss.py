@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import EndpointRecord, GroupSpec, Health
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, Health
 from tests.support.clusters.noded import until
 from tests.support.needs import need
 from tests.support.network import netns

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.image_records import ImageSpec
+from infctl.store.records.images import ImageSpec
 from tests.support.clusters.noded import CALM, Cluster, Noded, model
 from tests.support.needs import need
 from tests.support.processes.podman import private_podman

@@ -12,7 +12,7 @@ import pytest
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, Health, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, Health, PoolSpec
 from tests.support.clusters.noded import model, until
 from tests.support.fakes.hub import hub_serving
 from tests.support.processes.real_systemd import PROJECT, RealSystemd

@@ -26,7 +26,7 @@ from infctl.client.ops.apply import apply_specs
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import StoreError
 from infctl.store.codec import decode
-from infctl.store.intent_records import Disruptions
+from infctl.store.records.intents import Disruptions
 from infctl.view.state.snapshot import Snapshot
 from infctl_daemon.engine.sim.model import SPECIALS, write_model
 from infctl_daemon.proc.state_file import GroupState, StateFile

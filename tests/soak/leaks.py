@@ -17,7 +17,7 @@ from infctl.adapters.valkey.connection import MAX_CALLS
 from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, wait_until_idle
 from infctl.ports.store import KeyValue
 from infctl.store.codec import decode
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl.view.describe.context import TERMINAL
 from tests.soak.cluster import SoakCluster
 from tests.soak.report import Report

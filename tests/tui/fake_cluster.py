@@ -9,12 +9,8 @@ from datetime import UTC, datetime, timedelta
 
 from infctl.client.state.etcd_status import EtcdStatus
 from infctl.store.codec import Record, encode
-from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
-from infctl.store.gateway_records import GatewayRecord, LaunchLoad
-from infctl.store.gpu_records import FindingRecord, GpuRecord
-from infctl.store.intent_records import DrainProgress, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     EventRecord,
     Generation,
@@ -27,6 +23,10 @@ from infctl.store.records import (
     PoolSpec,
     StreamRecord,
 )
+from infctl.store.records.controller import Leader, PoolStatus, RoleStatus
+from infctl.store.records.gateways import GatewayRecord, LaunchLoad
+from infctl.store.records.gpus import FindingRecord, GpuRecord
+from infctl.store.records.intents import DrainProgress, Intent, IntentStatus
 from infctl.tui.feed import FeedUpdate
 from infctl.view.state.reducer import FIELDS, change
 from infctl.view.state.snapshot import Snapshot

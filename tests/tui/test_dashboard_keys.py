@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 import pytest
 from textual.widgets import Button, Input
 
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from infctl.tui.dialog import Dialog
 from infctl.tui.feed import FeedUpdate
 from infctl.tui.grid import Grid

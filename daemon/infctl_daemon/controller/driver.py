@@ -15,8 +15,8 @@ from infctl.domain.operations.planner.actions import Action, Drain
 from infctl.domain.operations.planner.plan import Plan, plan
 from infctl.domain.operations.planner.timers import Memory
 from infctl.ports.store import Store
-from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
+from infctl.store.records.controller import PoolStatus
 from infctl.store.stamp import now_text
 from infctl_daemon.controller import metrics
 from infctl_daemon.controller.election import Leadership, first_of

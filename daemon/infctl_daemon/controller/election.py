@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from infctl.ports.store import Compare, Events, Get, KeyValue, Op, Put, Relist, Store, WatchItem
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.controller_records import Leader
 from infctl.store.keys import Keys
 from infctl.store.lease_keeper import LeaseKeeper
+from infctl.store.records.controller import Leader
 from infctl.store.stamp import now_text
 from infctl_daemon.runtime.tasks import cancel_and_wait
 

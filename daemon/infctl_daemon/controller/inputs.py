@@ -20,10 +20,10 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, ModelUse, Node, Pool
 from infctl.domain.request.poison import PoisonCounts
-from infctl.store.controller_records import CONTROLLER
-from infctl.store.gateway_records import LaunchLoad
-from infctl.store.intent_records import Intent
-from infctl.store.records import GroupSpec, NodeSpec, NodeStatus, PoolSpec
+from infctl.store.records.cluster import GroupSpec, NodeSpec, NodeStatus, PoolSpec
+from infctl.store.records.controller import CONTROLLER
+from infctl.store.records.gateways import LaunchLoad
+from infctl.store.records.intents import Intent
 from infctl.store.spec_hash import template_hash
 from infctl.store.stamp import now_ms
 from infctl_daemon.controller.snapshot import Snapshot

@@ -13,9 +13,9 @@ from collections.abc import Callable, Coroutine, Iterator
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
-from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
+from infctl.store.records.controller import PoolStatus
 from infctl_daemon.controller import metrics
 from infctl_daemon.controller.driver import Driver
 from infctl_daemon.controller.election import Deposed, Gap, Leadership, elected, first_of, watching

@@ -15,13 +15,10 @@ from infctl.domain.group.state import Phase
 from infctl.domain.operations.intents import CLOSED
 from infctl.ports.store import Compare, Events, Interrupted, KeyValue, Relist, Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.controller_records import PoolStatus, RolloutControl
 from infctl.store.fence import FenceTarget
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.record_table import match_key
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     Generation,
     GroupSpec,
@@ -34,6 +31,9 @@ from infctl.store.records import (
     PoolSpec,
     RankPart,
 )
+from infctl.store.records.controller import PoolStatus, RolloutControl
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl_daemon.controller.election import Gap, first_of, watching
 
 

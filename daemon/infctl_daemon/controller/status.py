@@ -11,9 +11,9 @@ from infctl.domain.operations.planner.actions import Create
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy
 from infctl.domain.operations.planner.plan import Plan
 from infctl.domain.operations.planner.spec import State
-from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.pool_revisions import record_settings
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
+from infctl.store.records.controller import PoolStatus, RoleStatus
 from infctl_daemon.controller.inputs import convert, is_too_old
 from infctl_daemon.controller.snapshot import Snapshot
 from infctl_daemon.controller.writes import build_event

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from infctl.domain.engine.hub import Repo, describe_lack_of_room, repo_of
 from infctl.domain.operations.planner.cluster import Weights
 from infctl.domain.operations.planner.spec import needs_pull
-from infctl.store.image_records import PullStatus
-from infctl.store.model_records import ModelCopy, ModelReport, WantedModels
 from infctl.store.model_use import pin
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
+from infctl.store.records.images import PullStatus
+from infctl.store.records.models import ModelCopy, ModelReport, WantedModels
 from infctl.store.spec_hash import template_hash
 from infctl_daemon.controller.snapshot import Snapshot
 

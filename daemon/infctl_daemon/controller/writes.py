@@ -17,13 +17,13 @@ from infctl.domain.operations.planner.actions import Action, Create, Drain, Fenc
 from infctl.domain.operations.planner.spec import State as PoolState
 from infctl.ports.store import Compare, Delete, Op, Put, Store
 from infctl.store.codec import decode_stored, encode
-from infctl.store.controller_records import CONTROLLER, PoolStatus, RolloutControl
 from infctl.store.fence import BY_INFCTL, NOTICE_TTL, fence
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
-from infctl.store.model_records import WantedModels
 from infctl.store.notifications import notify, notify_hosts
-from infctl.store.records import EventRecord, GroupSpec, Host
+from infctl.store.records.cluster import EventRecord, GroupSpec, Host
+from infctl.store.records.controller import CONTROLLER, PoolStatus, RolloutControl
+from infctl.store.records.intents import Intent, IntentStatus
+from infctl.store.records.models import WantedModels
 from infctl.store.stamp import event_id, intent_id, now_text
 from infctl_daemon.controller.election import Leadership
 from infctl_daemon.controller.snapshot import Snapshot

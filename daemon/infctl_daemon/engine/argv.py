@@ -34,7 +34,7 @@ from infctl.domain.engine.flags import (
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
 from infctl.domain.parsing.tool_formats import current_name
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 
 MARK = "INFCTL_LAUNCH"  # environment variable that identifies a launch's processes
 # offsets in a group's range of 300 ports; SGLang itself uses base + 13, and base + 233 and the dozen after it

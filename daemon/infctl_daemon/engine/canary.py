@@ -24,7 +24,7 @@ from infctl.domain.group.canary_quorum import Quorum, Vote, VoteResult
 from infctl.domain.model import Role
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity, known_answer
 from infctl_daemon.engine.canary_run import CanaryRun

@@ -17,7 +17,7 @@ from typing import Any
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.model import CHAT, FRAMES, PACKED_IDS, Role
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.client import SHED, EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
 from infctl_engine.protocol import streamed_deltas

@@ -16,7 +16,7 @@ from typing import Any
 
 from infctl.domain.engine.embedding import has_embedding_architecture
 from infctl.domain.errors import StartFailed
-from infctl.store.records import PromptAffixes
+from infctl.store.records.cluster import PromptAffixes
 from infctl_daemon.engine import digests
 
 # what SGLang takes from generation_config.json for chats, where a client says nothing

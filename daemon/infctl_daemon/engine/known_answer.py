@@ -15,8 +15,8 @@ from infctl.domain.errors import EngineError
 from infctl.domain.group.canary_quorum import Quorum, Vote, VoteEffect, VoteResult, candidate_answers, count_vote
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
-from infctl.store.records import KnownAnswer
-from infctl.store.records import Voice as VoiceRecord
+from infctl.store.records.cluster import KnownAnswer
+from infctl.store.records.cluster import Voice as VoiceRecord
 from infctl.store.stamp import now_text
 
 _MAX_TRIES = 8

@@ -12,7 +12,7 @@ from pathlib import Path
 from infctl.domain.engine.flags import attention_ranks, flag_name
 from infctl.domain.model import Role
 from infctl.domain.routing.policies import LEAST_LOADED
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
 
 FLAG = "--kv-events-config"
 _LONGEST_PATH = 107  # of a Unix socket, in bytes

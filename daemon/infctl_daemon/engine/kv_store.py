@@ -10,7 +10,7 @@ from dataclasses import asdict
 
 from infctl.domain.engine.flags import flag_name, value_of
 from infctl.domain.model import Role
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.version import Version
 from infctl_engine.kv_tier import Settings
 

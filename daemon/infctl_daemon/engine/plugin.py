@@ -8,7 +8,7 @@ from importlib import resources
 from pathlib import Path
 
 from infctl import __version__
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 
 NAME = "infctl"  # of the entry point, as SGLANG_PLUGINS lists it
 _PACKAGE = "infctl_engine"

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from infctl.domain.engine.flags import count_of
 from infctl.domain.errors import StartFailed
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 
 Version = tuple[int, ...]
 

@@ -16,7 +16,7 @@ from typing import Any
 from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.model import Role
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.client import EngineClient
 
 PROMPT = list(range(20, 28))  # ordinary ids in any vocabulary, and no prefix of the canary's prompt

@@ -16,8 +16,8 @@ from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
-from infctl.store.records import EventRecord, FaultNotice
+from infctl.store.records.cluster import EventRecord, FaultNotice
+from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.admin.drain import GatewayDrain
 from infctl_daemon.gateway.admin.intents import StreamIntentRunner

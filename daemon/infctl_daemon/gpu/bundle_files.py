@@ -14,7 +14,7 @@ from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl.domain.ids import NAME
 from infctl.domain.redaction import Redactor
-from infctl.store.gpu_records import GpuRecord
+from infctl.store.records.gpus import GpuRecord
 
 FIRST = "incident.json"  # comes first, so that listing need not unpack the rest
 KERNEL_BYTES = 1 << 20

@@ -33,7 +33,7 @@ from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     GroupSpec,
     NodeStatus,
 )

@@ -20,7 +20,7 @@ from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.cluster.events import EventWriter
 from infctl_daemon.node.cluster.rank_keys import RankKeys

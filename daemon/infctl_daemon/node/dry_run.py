@@ -21,7 +21,7 @@ from infctl.domain.group.machine import Group, step
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import Generation, GroupSpec, PoolSpec
+from infctl.store.records.cluster import Generation, GroupSpec, PoolSpec
 from infctl_daemon.node.agent import NodeSettings
 from infctl_daemon.node.dry_run_members import MemberObservation, PlannedAction
 from infctl_daemon.node.groups.group_loop import restart_policy

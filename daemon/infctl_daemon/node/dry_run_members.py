@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member import Member, Phase, step
 from infctl.store.codec import decode
-from infctl.store.records import FaultNotice, LaunchPlan, LaunchRecord
+from infctl.store.records.cluster import FaultNotice, LaunchPlan, LaunchRecord
 from infctl_daemon.node.groups.member_executor import node_rank
 from infctl_daemon.node.launch.adopt import AdoptionFailed, check_living
 from infctl_daemon.proc import procfs

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 
 
 class GpuPort(Protocol):

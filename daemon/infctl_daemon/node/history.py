@@ -15,11 +15,11 @@ import msgspec
 from infctl.domain.errors import StoreError, StoreUnavailable
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put
 from infctl.store.codec import BadRecord, R, Record, decode, encode
-from infctl.store.controller_records import ControllerPause
 from infctl.store.fault_notice import withdrawal_ops
-from infctl.store.intent_records import Hold, Intent
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.controller import ControllerPause
+from infctl.store.records.intents import Hold, Intent
 from infctl.store.stamp import now_text, text_of
 from infctl_daemon.node.cluster.watcher import RETRY_SECONDS
 from infctl_daemon.node.context import NodeContext

@@ -25,9 +25,9 @@ from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.ids import launch_id
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import decode, encode
-from infctl.store.image_records import ImageDigest
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.images import ImageDigest
 from infctl_daemon.engine.argv import uses_gpus
 from infctl_daemon.gpu.subprocess_runner import RunResult
 from infctl_daemon.node.cluster.events import EventWriter

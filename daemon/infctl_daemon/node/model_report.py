@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from infctl.adapters import hub_cache
 from infctl.domain.engine.hub import needed_files
-from infctl.store.model_records import ModelCopy, ModelReport
+from infctl.store.records.models import ModelCopy, ModelReport
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.hub import state_folder
 from infctl_daemon.proc.host_checks import check_model

@@ -15,8 +15,8 @@ from infctl.domain.engine.hub import Repo, repo_of
 from infctl.domain.errors import Conflict, InfctlError, StartFailed, StoreError, UsageError
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.model_records import ModelCopy, ModelTask
 from infctl.store.model_use import find_users
+from infctl.store.records.models import ModelCopy, ModelTask
 from infctl_daemon.controller.snapshot import ClusterReader, Snapshot
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hub, pulls

@@ -10,10 +10,7 @@ from collections.abc import Callable, Mapping
 from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.store.codec import BadRecord, decode
-from infctl.store.gpu_records import Policy
-from infctl.store.intent_records import Hold
-from infctl.store.model_records import WantedModels
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     FaultNotice,
     Generation,
     GroupSpec,
@@ -24,6 +21,9 @@ from infctl.store.records import (
     RankPart,
     Suspicion,
 )
+from infctl.store.records.gpus import Policy
+from infctl.store.records.intents import Hold
+from infctl.store.records.models import WantedModels
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.members import MemberRegistry

@@ -18,7 +18,7 @@ from infctl.client.ops import cluster_keys
 from infctl.client.ops.identities import require_controls
 from infctl.domain.errors import UsageError
 from infctl.domain.ids import check_name
-from infctl.store.access_records import HOST_KINDS, USER_KINDS
+from infctl.store.records.access import HOST_KINDS, USER_KINDS
 from infctl.store.stamp import text_of
 
 NEW = """Print a new token. KIND is worker or control for a host, and viewer, operator or admin for a person.

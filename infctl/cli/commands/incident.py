@@ -14,7 +14,7 @@ from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, Partial
 if TYPE_CHECKING:
     from infctl.client.connect import ClusterTarget
     from infctl.client.diagnose.incidents import IncidentResults
-    from infctl.store.records import NodeLease
+    from infctl.store.records.cluster import NodeLease
 
 HELP = """List and export the diagnostic bundles that node daemons save on a GPU fault.
 

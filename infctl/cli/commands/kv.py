@@ -135,7 +135,7 @@ async def _examine(
     from infctl.client.connect import open_cluster
     from infctl.client.ops.kv_store import PREFIXES, examine, stores_of
     from infctl.client.state.read import read_prefixes
-    from infctl.store.kv_store import KvStore
+    from infctl.store.records.kv_store import KvStore
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):

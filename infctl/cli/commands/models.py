@@ -15,7 +15,7 @@ from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import open_cluster
 from infctl.client.ops.model_tasks import PREFIXES, TaskRun, choose_nodes, list_unused, plan_fetch
 from infctl.client.state.read import read_prefixes
-from infctl.store.model_records import ModelTask
+from infctl.store.records.models import ModelTask
 from infctl.view.humanize import size, some_of
 from infctl.view.state.labels import labels_of
 

@@ -121,7 +121,7 @@ async def run_restarts(
     from infctl.client.ops.intents import write_intent
     from infctl.domain.operations.intents import IntentKind
     from infctl.store.codec import decode
-    from infctl.store.records import GroupSpec
+    from infctl.store.records.cluster import GroupSpec
 
     if wait and len(plans) > 1:
         io.err("Keep this command running: after Ctrl-C, no further group is restarted.")

@@ -184,7 +184,7 @@ async def _resolve(
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import open_cluster
     from infctl.client.ops.tools import encode_resolved, find_call, read_data, resolve_call
-    from infctl.store.tool_records import ToolData
+    from infctl.store.records.tools import ToolData
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):

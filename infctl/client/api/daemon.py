@@ -15,7 +15,7 @@ import msgspec
 from infctl.client.api.base import RESPONSE_TIMEOUT_S, ReadApi, open_http
 from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import NodeUnreachable
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl.view.gpu.incidents import IncidentInfo
 from infctl.view.gpu.sample import LiveGpus
 

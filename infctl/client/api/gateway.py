@@ -11,7 +11,7 @@ import msgspec
 from infctl.client.api.base import ReadApi, open_http
 from infctl.client.connect import ClusterTarget, actor
 from infctl.domain.errors import InfctlError
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl.view.streams.gateway_models import StreamInfo, StreamInfoList, StreamUpdate
 
 MAX_BYTES = 64 << 20

@@ -30,7 +30,7 @@ from infctl.client.local.observer import Observer
 from infctl.client.local.plan import GROUPS, MODEL, Engine, Layout
 from infctl.domain.errors import DeadlineExceeded, InfctlError, NotReady, StoreError, UsageError
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord, Generation, GroupStatus, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, Generation, GroupStatus, Secret, StreamRecord
 
 # shares no prefix with the canary or the background requests, so it is not cached
 _PROMPT = "Every client follows one stream, and the worker"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 
 
 @dataclass(slots=True)

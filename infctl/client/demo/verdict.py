@@ -9,7 +9,7 @@ from typing import Any
 from infctl.client.demo.fault import InjectedFault
 from infctl.client.demo.report import Arrivals, DemoOutcome, DemoReport, first_event, numeric_field, worst
 from infctl.client.demo.traffic import RequestCounts
-from infctl.store.records import EventRecord, FaultNotice
+from infctl.store.records.cluster import EventRecord, FaultNotice
 
 
 @dataclass(frozen=True, slots=True)

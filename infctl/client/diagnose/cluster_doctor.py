@@ -32,9 +32,9 @@ from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import Compacted, RequestStoreUnavailable, StoreDenied, StoreError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
-from infctl.store.access_records import Identity
 from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.keys import Keys
+from infctl.store.records.access import Identity
 from infctl.store.stamp import now_ms
 from infctl.view.doctor import component_checks, request_store_checks, serving_checks
 from infctl.view.doctor import state_checks as state

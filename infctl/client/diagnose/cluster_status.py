@@ -13,9 +13,9 @@ from infctl.client.ops.identities import list_identities
 from infctl.client.state.read import read_prefixes
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import StoreDenied, StoreUnavailable
-from infctl.store.access_records import HOST_KINDS, USER_KINDS, HostReport, Identity
 from infctl.store.keys import Keys
-from infctl.store.records import NodeLease
+from infctl.store.records.access import HOST_KINDS, USER_KINDS, HostReport, Identity
+from infctl.store.records.cluster import NodeLease
 from infctl.store.stamp import text_of
 
 

@@ -15,7 +15,7 @@ from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.incidents import FETCH_TIMEOUT_S, fetch, fetch_all
 from infctl.client.state.read import EVERYTHING, list_missing, read_available
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl.view.explain.fault import is_known
 from infctl.view.reports.fault_files import BundleRedactor, Files, fault_files
 from infctl.view.state.snapshot import Snapshot

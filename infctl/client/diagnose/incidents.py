@@ -18,7 +18,7 @@ import msgspec
 from infctl.client.api.daemon import open_daemon
 from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, UsageError
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl.view.gpu.incidents import IncidentInfo
 
 CONCURRENCY = 16

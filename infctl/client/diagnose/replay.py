@@ -20,9 +20,9 @@ from infctl.domain.request.replay import FinishHere, Sampling, plan_replay, requ
 from infctl.ports.store import Store
 from infctl.sdk import AsyncClient
 from infctl.store.codec import decode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl.store.stamp import now_text
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from infctl.ports.store import Events, Relist, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 
 
 class EndpointWatcher:

@@ -27,11 +27,11 @@ from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError
 from infctl.domain.operations.intents import IntentKind, State
 from infctl.ports.store import Store
 from infctl.store.codec import decode
-from infctl.store.intent_records import Intent
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.notifications import put_intent
-from infctl.store.records import Generation
+from infctl.store.records.cluster import Generation
+from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
 
 RESTART_S = 60.0  # time for one group's streams to finish or migrate

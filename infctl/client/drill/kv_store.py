@@ -9,7 +9,7 @@ from pathlib import Path
 
 from infctl.adapters.kv_folder import KvFolderUnusable, sweep
 from infctl.client.local.plan import POOL, Layout
-from infctl.store.kv_store import folder_of
+from infctl.store.records.kv_store import folder_of
 
 READ_S = 30.0
 SWEPT_S = 75.0  # until daemons have swept a write that the fault cut off

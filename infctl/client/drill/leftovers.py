@@ -14,7 +14,7 @@ from infctl.domain.errors import StoreError
 from infctl.ports.store import Store
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 
 LEFT_S = 10.0
 _POLL_S = 0.25

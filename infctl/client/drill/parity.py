@@ -29,8 +29,8 @@ from infctl.domain.errors import Conflict, StoreDenied
 from infctl.domain.operations.bulk import Fate
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import decode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import EndpointRecord, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, Secret, StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 
 CONNECT_SECONDS = 5.0  # all other waits for a server end with the drill's own limit
 CHUNKS_BEFORE_MIGRATION = 3  # so that there are tokens to carry over

@@ -18,8 +18,8 @@ from infctl.domain.drill.model import LIVE_ROLLOUT_S
 from infctl.domain.errors import Conflict, StoreError
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import encode
-from infctl.store.controller_records import ControllerPause
 from infctl.store.keys import Keys
+from infctl.store.records.controller import ControllerPause
 from infctl.store.stamp import now_text
 from infctl.view.state.rollout import rollout_progress
 from infctl.view.state.snapshot import Snapshot

@@ -23,7 +23,7 @@ from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, lock_host,
 from infctl.client.ops.identities import list_controls, list_identities
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import InfctlError, NodeUnreachable, StoreUnavailable
-from infctl.store.access_records import HostReport
+from infctl.store.records.access import HostReport
 
 CONTROL_SECONDS = 2.0  # until a revoked key is refused
 WORKER_SECONDS = 5.0  # well below a gateway's grace for a lost lease, which a restore must not outlast

@@ -20,7 +20,7 @@ from infctl.config.replace_file import replace_file
 from infctl.config.sections.tls import GATEWAY
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.ports.tls import TlsFiles
-from infctl.store.access_records import CONTROL, WORKER, Identity
+from infctl.store.records.access import CONTROL, WORKER, Identity
 
 CONTROL_NAME = "control.infctl"  # only control hosts can serve under it
 _USER_LIFETIME = timedelta(days=365)  # no agent renews a laptop's

@@ -12,7 +12,7 @@ from infctl.client.hosts.units import write_context
 from infctl.config.context import config_home, load_contexts
 from infctl.domain.errors import Conflict, UsageError
 from infctl.domain.ids import check_name
-from infctl.store.access_records import USER_KINDS
+from infctl.store.records.access import USER_KINDS
 
 
 def _folder_of(context: str) -> Path:

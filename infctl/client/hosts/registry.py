@@ -22,9 +22,9 @@ from infctl.config.host_address import in_url
 from infctl.domain.errors import Conflict, PermissionDenied, StoreError
 from infctl.domain.ids import check_name
 from infctl.ports.store import Compare, Delete, Put
-from infctl.store.access_records import CONTROL, HOST_KINDS, Identity, TokenRecord
 from infctl.store.codec import decode, decode_stored, encode
 from infctl.store.keys import Keys
+from infctl.store.records.access import CONTROL, HOST_KINDS, Identity, TokenRecord
 from infctl.store.roles import Role
 
 Access = dict[str, str]  # all identities, tokens and API keys, by key

@@ -25,7 +25,7 @@ from infctl.client.hosts.state import (
     require_state,
 )
 from infctl.domain.errors import InfctlError, PermissionDenied, StoreUnavailable, UsageError
-from infctl.store.access_records import CONTROL, HOST_KINDS, WORKER
+from infctl.store.records.access import CONTROL, HOST_KINDS, WORKER
 from infctl.store.roles import Role
 
 _MAX_BODY_BYTES = 16384  # six signing requests have 3 kB

@@ -37,7 +37,7 @@ from infctl.config.daemons.node import NodeConfig
 from infctl.config.node_defaults import NodeDefaults
 from infctl.config.security.api_keys_edit import PREFIX
 from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, PermissionDenied, UsageError
-from infctl.store.access_records import CONTROL, HOST_KINDS, HostReport
+from infctl.store.records.access import CONTROL, HOST_KINDS, HostReport
 
 FIRST_KEY = FOLDER / "api.key"
 

@@ -15,7 +15,7 @@ import msgspec
 from infctl.config.host_address import in_url
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import ConfigError, Conflict, NotFound, PermissionDenied
-from infctl.store.access_records import CONTROL, HostReport, Identity
+from infctl.store.records.access import CONTROL, HostReport, Identity
 
 FOLDER = Path("/etc/infctl")
 STATE_FILE = "cluster.json"

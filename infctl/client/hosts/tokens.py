@@ -15,9 +15,9 @@ from infctl.client.ops.cluster_keys import ID_LENGTH
 from infctl.config.host_address import host_address
 from infctl.domain.errors import UsageError
 from infctl.ports.store import Store
-from infctl.store.access_records import TokenRecord
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
+from infctl.store.records.access import TokenRecord
 
 DEFAULT_TTL = 24 * 3600.0  # as kubeadm's
 

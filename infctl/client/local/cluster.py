@@ -52,8 +52,8 @@ from infctl.client.ops.specs import Spec, to_specs
 from infctl.config.documents.load import load_documents
 from infctl.domain.errors import DeadlineExceeded, InfctlError, StartFailed, StoreError
 from infctl.store.codec import BadRecord, decode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
+from infctl.store.records.gateways import GatewayRecord
 
 OnProgress = Callable[[str], None]
 

@@ -17,7 +17,7 @@ from infctl.domain.redaction import redact
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, EventRecord, GroupStatus, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, EventRecord, GroupStatus, PoolSpec
 from infctl.store.stamp import now_text
 
 READY = "ready"

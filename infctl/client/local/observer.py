@@ -10,7 +10,7 @@ from contextlib import aclosing
 from infctl.ports.store import Events, Relist, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice
+from infctl.store.records.cluster import EventRecord, FaultNotice
 
 
 class Observer:

@@ -22,7 +22,7 @@ from infctl.ports.store import Compare, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
-from infctl.store.records import CANARY_PROMPT, LEGACY_CANARY_PROMPT, GroupSpec, PoolSpec
+from infctl.store.records.cluster import CANARY_PROMPT, LEGACY_CANARY_PROMPT, GroupSpec, PoolSpec
 from infctl.store.stamp import now_text
 
 _TRIES = 4

@@ -9,7 +9,7 @@ from infctl.client.ops.intents import AUDIT_TTL_SECONDS
 from infctl.ports.store import Compare, Op, Put, Store
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from infctl.store.stamp import event_id, now_text
 
 

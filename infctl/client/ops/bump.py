@@ -18,9 +18,9 @@ from infctl.domain.operations.intents import IntentKind, State
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import decode, encode
 from infctl.store.fence import BY_INFCTL, NOTICE_TTL, FenceTarget, fence
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.cluster import EventRecord, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import event_id, intent_id, now_text
 
 

@@ -6,8 +6,8 @@ from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.ports.store import Compare, Delete, Op, Put, Store
 from infctl.store.codec import encode
-from infctl.store.controller_records import CONTROLLER, ControllerPause
 from infctl.store.keys import Keys
+from infctl.store.records.controller import CONTROLLER, ControllerPause
 
 
 async def set_paused(store: Store, keys: Keys, *, paused: bool, reason: str) -> bool:

@@ -17,7 +17,7 @@ from infctl.domain.errors import Conflict, NotFound, StoreFull
 from infctl.ports.store import Compare, Delete, Op, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, GroupSpec
+from infctl.store.records.cluster import EventRecord, GroupSpec
 
 _MAX_LISTED_GROUPS = 5
 

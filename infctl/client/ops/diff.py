@@ -17,8 +17,8 @@ import msgspec
 import yaml
 
 from infctl.client.ops.specs import Spec, address, kind_of, name_of
-from infctl.store.gpu_records import Policy
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
+from infctl.store.records.gpus import Policy
 from infctl.view.models.resources import API_VERSION
 from infctl.view.models.specs import group_spec, policy_spec, pool_spec
 

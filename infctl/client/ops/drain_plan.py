@@ -19,10 +19,10 @@ from infctl.domain.operations.drain_forecast import Forecast, RunningStream, for
 from infctl.domain.request.phases import RUNNING
 from infctl.ports.store import Store
 from infctl.store.codec import decode
-from infctl.store.intent_records import Disruptions
 from infctl.store.keys import Keys
 from infctl.store.permits import check_permits
-from infctl.store.records import Drain, EndpointRecord
+from infctl.store.records.cluster import Drain, EndpointRecord
+from infctl.store.records.intents import Disruptions
 from infctl.store.stamp import ms_of, now_ms
 from infctl.view.state.drains import executors, groups_on
 from infctl.view.state.snapshot import Snapshot

@@ -13,9 +13,9 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
 from infctl.store.codec import encode
 from infctl.store.gateway_workers import group_workers, merge_workers
-from infctl.store.intent_records import Intent
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
+from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
 from infctl.view.state.drains import gateway_phase, gateway_requests
 from infctl.view.state.snapshot import Snapshot

@@ -13,10 +13,10 @@ from infctl.client.ops.intents import WrittenIntent
 from infctl.domain.errors import NodeUnreachable, NotFound
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
-from infctl.store.intent_records import Intent
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.notifications import put_intent
+from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
 from infctl.view.gpu.sample import LiveGpu, LiveGpus
 from infctl.view.state.gpus import Gpu

@@ -12,9 +12,9 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, DeadlineExceeded, NotFound, StoreDenied
 from infctl.ports.store import Compare, Delete, Put, Store
 from infctl.ports.tls import TlsFiles
-from infctl.store.access_records import CONTROL, Identity
 from infctl.store.codec import decode, decode_stored
 from infctl.store.keys import Keys
+from infctl.store.records.access import CONTROL, Identity
 
 _REMOVAL_SECONDS = 60.0  # many rounds of the agents, and an election if the leader is removed
 

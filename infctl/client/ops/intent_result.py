@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from infctl.domain.operations.disruption import Rule
 from infctl.domain.operations.intents import State
-from infctl.store.intent_records import IntentStatus
+from infctl.store.records.intents import IntentStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,11 +24,11 @@ from infctl.domain.operations.intents import IntentKind, State
 from infctl.ports.store import Compare, Events, Get, Put, Relist, Store
 from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
 from infctl.store.fence import BY_INFCTL
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.notifications import put_intent
-from infctl.store.records import EventRecord, Generation, GroupSpec, NodeSpec
+from infctl.store.records.cluster import EventRecord, Generation, GroupSpec, NodeSpec
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import event_id, intent_id, now_text
 from infctl.view.state.drains import executors, is_over, open_intents
 

@@ -10,7 +10,7 @@ from infctl.adapters.kv_folder import KvFolderUnusable, sweep
 from infctl.config.validation.check import nearest
 from infctl.domain.errors import NotFound
 from infctl.domain.model import Role
-from infctl.store.kv_store import KvStore, folder_of
+from infctl.store.records.kv_store import KvStore, folder_of
 from infctl.view.models.resources import API_VERSION, Metadata
 from infctl.view.models.specs import kv_store_spec
 from infctl.view.reports.kv_store import KvFolderView, KvStoreReportView, KvStoreStatusView

@@ -15,8 +15,8 @@ from infctl.domain.operations.planner.spec import needs_pull
 from infctl.ports.store import Store
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.model_records import ModelCopy, ModelTask
 from infctl.store.model_use import find_users
+from infctl.store.records.models import ModelCopy, ModelTask
 from infctl.store.stamp import intent_id
 from infctl.view.state.labels import carries
 from infctl.view.state.rollout import templated

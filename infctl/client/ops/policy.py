@@ -16,8 +16,8 @@ from infctl.config.documents.load import load_documents
 from infctl.domain.errors import Conflict, UsageError
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import Stored, decode_stored, encode
-from infctl.store.gpu_records import Policy
 from infctl.store.keys import Keys
+from infctl.store.records.gpus import Policy
 
 
 @dataclass(frozen=True, slots=True)

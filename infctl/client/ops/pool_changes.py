@@ -21,10 +21,10 @@ from infctl.config.documents.load import load_documents
 from infctl.domain.errors import Conflict, NotFound, UsageError
 from infctl.ports.store import Compare, Op, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored
-from infctl.store.controller_records import PoolRevision, RolloutControl
 from infctl.store.keys import Keys
 from infctl.store.pool_revisions import apply_settings
-from infctl.store.records import PoolSpec, RoleSpec
+from infctl.store.records.cluster import PoolSpec, RoleSpec
+from infctl.store.records.controller import PoolRevision, RolloutControl
 from infctl.store.spec_hash import template_hash
 from infctl.store.stamp import now_text
 from infctl.view.state.replicas import REVERTED, awaits_controller, runs_old_spec

@@ -10,12 +10,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from infctl.domain.operations.planner.spec import SLEEPING_LAUNCH_WAIT, Autoscale
-from infctl.store.gpu_records import Policy, XidRule
-from infctl.store.image_records import ImageSpec
 from infctl.store.keys import Keys
-from infctl.store.kv_store import KvStore
-from infctl.store.records import GroupSpec, Host, PoolSpec, RoleSpec
-from infctl.store.slo_records import ObjectiveRecord, SloPolicy
+from infctl.store.records.cluster import GroupSpec, Host, PoolSpec, RoleSpec
+from infctl.store.records.gpus import Policy, XidRule
+from infctl.store.records.images import ImageSpec
+from infctl.store.records.kv_store import KvStore
+from infctl.store.records.slo import ObjectiveRecord, SloPolicy
 from infctl.view.models.specs import spec_fields
 
 if TYPE_CHECKING:

@@ -21,11 +21,11 @@ from infctl.domain.operations.intents import CLOSED, IntentKind
 from infctl.domain.request.phases import TERMINAL
 from infctl.ports.store import Events, Put, Relist, Store, WatchItem
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import IntentStatus
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import IntentStatus
 from infctl.store.stream_intents import INTENT_TTL_SECONDS, PREPARE_TIMEOUT_SECONDS, build_stream_intent
 
 OUTCOME_TIMEOUT_S = 60.0  # a gateway retries its status write; it gets longer while it prepares a move

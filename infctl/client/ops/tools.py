@@ -15,8 +15,8 @@ from infctl.domain.tools.key import parse_key
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.keys import Keys
+from infctl.store.records.tools import RECORD, ToolData, ToolEntry, calls_in, decode_entry
 from infctl.store.stamp import now_text
-from infctl.store.tool_records import RECORD, ToolData, ToolEntry, calls_in, decode_entry
 
 
 async def list_calls(store: Store, keys: Keys, on_unreadable: Callable[[str], None]) -> tuple[list[ToolEntry], int]:

@@ -14,7 +14,7 @@ from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, Record, decode
 from infctl.store.keys import Keys
-from infctl.store.records import Generation, GroupSpec, GroupStatus, LaunchPlan, LaunchRecord, NodeLease
+from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, LaunchPlan, LaunchRecord, NodeLease
 from infctl.view.kinds import nearest
 
 R = TypeVar("R", bound=Record)

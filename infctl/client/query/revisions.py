@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from infctl.client.ops.diff import TakesEffect, changes
-from infctl.store.controller_records import PoolRevision
 from infctl.store.pool_revisions import apply_settings
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
+from infctl.store.records.controller import PoolRevision
 from infctl.view.models.resources import API_VERSION
 from infctl.view.models.specs import role_spec
 from infctl.view.reports.revisions import RevisionView

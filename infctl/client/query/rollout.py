@@ -9,7 +9,7 @@ from infctl.client.state.watch import following
 from infctl.domain.errors import DeadlineExceeded, InfctlError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from infctl.store.spec_hash import template_hash
 from infctl.view.humanize import duration
 from infctl.view.state.pool_problems import controller_problems

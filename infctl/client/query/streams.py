@@ -15,9 +15,9 @@ from infctl.domain.ids import is_stream_id
 from infctl.domain.request.phases import TERMINAL
 from infctl.ports.store import Store
 from infctl.store.codec import decode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl.store.stream_intents import read_streams
 from infctl.view.streams.gateway_models import StreamInfo, StreamUpdate
 

@@ -12,7 +12,7 @@ from infctl.client.state.watch import following
 from infctl.domain.errors import InfctlError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl.view.documents.build import Doc
 from infctl.view.gpu.sample import LiveGpus
 from infctl.view.state.snapshot import Snapshot

@@ -20,7 +20,7 @@ from infctl.client.serve.image import add_image
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import ConfigError, Conflict, UsageError
 from infctl.domain.ids import check_name
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
 from infctl.view.state.snapshot import Snapshot
 
 _MAX_NAME = 48  # leaves room for the suffixes of its groups

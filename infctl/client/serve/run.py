@@ -36,9 +36,9 @@ from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, No
 from infctl.domain.operations.intents import CLOSED, IntentKind
 from infctl.ports.store import Delete, Store
 from infctl.store.codec import decode
-from infctl.store.intent_records import IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, PoolSpec
+from infctl.store.records.intents import IntentStatus
 
 _START_DEADLINE = 24 * 3600.0  # for a download of any size; the daemon ends a launch that stalls
 _STOP_DEADLINE = 60.0

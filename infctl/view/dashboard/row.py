@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl.view.documents.build import Doc, as_document, gpu_view, stream_view
 from infctl.view.documents.columns import group_notes
 from infctl.view.state.drains import group_phase

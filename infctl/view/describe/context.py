@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from infctl.domain.operations.disruption import count_complete_workers
-from infctl.store.records import EventRecord, FaultNotice, StreamRecord, Suspicion
+from infctl.store.records.cluster import EventRecord, FaultNotice, StreamRecord, Suspicion
 from infctl.view.describe.page import EventRow, Page
 from infctl.view.humanize import clock, duration, reason_and_message, seconds_since
 from infctl.view.state.snapshot import Snapshot

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from infctl.store.records import Generation, GroupSpec, GroupStatus
+from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus
 from infctl.view.describe.context import MAX_ROWS, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page

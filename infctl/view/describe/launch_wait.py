@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from infctl.domain.model import EndpointState
 from infctl.store.launch_forecast import forecast_launch
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from infctl.domain.operations.planner.spec import Host
-from infctl.store.records import KnownAnswer
+from infctl.store.records.cluster import KnownAnswer
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from infctl.store.preparation_record import PreparationRecord
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.preparation import PreparationRecord
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration

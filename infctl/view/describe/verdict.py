@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from infctl.store.poison_records import PoisonRecord
+from infctl.store.records.poison import PoisonRecord
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
 from infctl.view.humanize import clock

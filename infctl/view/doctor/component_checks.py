@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from infctl.domain.operations.intents import CLOSED, FOR_DAEMONS, IntentKind
-from infctl.store.gateway_records import KV_FEED_LOST, GatewayRecord
 from infctl.store.gateway_workers import group_workers
-from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.records.gateways import KV_FEED_LOST, GatewayRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import some_of
 from infctl.view.state.drains import is_over, list_groups_by_node

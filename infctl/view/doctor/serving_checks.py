@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from infctl.domain.causes import traits
 from infctl.domain.operations.disruption import count_complete_workers
 from infctl.domain.operations.planner.spec import SleepState
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import duration, reason_and_message, some_of
 from infctl.view.state.load import failing_groups

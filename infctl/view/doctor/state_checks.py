@@ -11,7 +11,7 @@ from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.intents import FOR_DAEMONS
 from infctl.domain.request.phases import TERMINAL
 from infctl.store.gateway_workers import merge_workers
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl.store.stamp import ms_of, text_of
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import MAX_NAMES, some_of

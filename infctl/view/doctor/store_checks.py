@@ -9,7 +9,7 @@ from pathlib import Path
 
 from infctl.adapters.etcd_binary import QUOTA_BYTES, EtcdBinary
 from infctl.ports.store import StoreStatus
-from infctl.store.access_records import Identity
+from infctl.store.records.access import Identity
 from infctl.view.doctor.cluster_report import Check
 
 SLOW_MS = 100.0

@@ -7,11 +7,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.gateway_workers import merge_workers
 from infctl.store.model_use import find_users
-from infctl.store.preparation_record import PreparationRecord
-from infctl.store.records import Condition, StandbyStatus, StreamRecord
+from infctl.store.records.cluster import Condition, StandbyStatus, StreamRecord
+from infctl.store.records.controller import PoolStatus, RoleStatus
+from infctl.store.records.preparation import PreparationRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
 from infctl.view.models.base import View

@@ -13,7 +13,7 @@ from typing import Any
 
 from infctl.store.gateway_workers import group_workers
 from infctl.store.record_table import prefix_of
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl.view.documents.build import Doc, documents
 from infctl.view.kinds import Kind
 from infctl.view.state.hosts import running_spec

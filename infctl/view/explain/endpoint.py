@@ -11,7 +11,7 @@ from operator import attrgetter
 from infctl.domain.causes import traits
 from infctl.domain.group.health_events import Reason
 from infctl.domain.model import Role
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, GroupStatus
 from infctl.view.explain.signal import Signal
 from infctl.view.humanize import duration, reason_and_message
 from infctl.view.state.drains import group_phase

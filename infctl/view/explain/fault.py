@@ -12,7 +12,7 @@ from datetime import datetime
 
 from infctl.domain.operations.slo import FaultImpact, merge_impacts
 from infctl.store.fault_impact import impact_of
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.page import Page
 from infctl.view.documents.build import Doc

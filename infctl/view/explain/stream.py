@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from infctl.domain.model import Role
-from infctl.store.records import EventRecord, StreamRecord
-from infctl.store.routing_choice import RoutingChoice
-from infctl.store.transfer_record import TransferRecord
+from infctl.store.records.cluster import EventRecord, StreamRecord
+from infctl.store.records.routing_choice import RoutingChoice
+from infctl.store.records.transfer import TransferRecord
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
 from infctl.view.describe.stream import add_preparation

@@ -14,10 +14,10 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
-from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
-from infctl.store.kv_store import KvStore
-from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
-from infctl.store.slo_records import ObjectiveRecord, SloPolicy
+from infctl.store.records.cluster import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
+from infctl.store.records.gpus import DrillPolicy, GpuResetPolicy, Policy, XidRule
+from infctl.store.records.kv_store import KvStore
+from infctl.store.records.slo import ObjectiveRecord, SloPolicy
 from infctl.view.models.base import View
 
 # the fields that a document has under another path than their name; None: under no key of its `spec`

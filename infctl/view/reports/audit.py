@@ -10,9 +10,9 @@ from datetime import datetime
 from typing import Any
 
 from infctl.domain.operations.intents import CLOSED
-from infctl.store.controller_records import CONTROLLER
-from infctl.store.intent_records import Intent, IntentStatus
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
+from infctl.store.records.controller import CONTROLLER
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.view.humanize import clock
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from infctl.domain.errors import NotFound
 from infctl.domain.model import Role
 from infctl.domain.routing.capacity import FailoverEstimate, LostStream, Survivor, absorb
-from infctl.store.gateway_records import LaunchLoad
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import LaunchLoad
 from infctl.view.describe.context import TERMINAL
 from infctl.view.documents.build import Doc, as_document
 from infctl.view.documents.columns import Column

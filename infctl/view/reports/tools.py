@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from infctl.domain.tools.execution import State
-from infctl.store.tool_records import ToolData, ToolEntry
+from infctl.store.records.tools import ToolData, ToolEntry
 from infctl.view.describe.page import Page
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from infctl.domain.operations.intents import CLOSED
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.gateway_workers import group_workers
-from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.view.state.snapshot import Snapshot
 
 AT_REST = frozenset({"idle", "drained", "failed"})  # no process runs on any host

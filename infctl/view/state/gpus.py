@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from infctl.domain.errors import NotFound, UsageError
 from infctl.domain.gpu.types import FaultClass, GpuState, RecoveryAction, normal_pci
-from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.records.gpus import FindingRecord, GpuRecord
 from infctl.view.kinds import nearest
 from infctl.view.models.gpu import FindingView, NodeGpuView
 from infctl.view.state.snapshot import Snapshot

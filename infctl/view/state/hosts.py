@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from infctl.store.records import GroupSpec, Host, RankPart
+from infctl.store.records.cluster import GroupSpec, Host, RankPart
 from infctl.view.state.snapshot import Snapshot
 
 ABSENT = "absent"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from infctl.store.kv_store import MANY_TOKENS, KvUse
+from infctl.store.records.kv_store import MANY_TOKENS, KvUse
 from infctl.view.humanize import some_of
 from infctl.view.state.snapshot import Snapshot
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from infctl.domain.causes import traits
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import FaultNotice, GroupStatus
+from infctl.store.records.cluster import FaultNotice, GroupStatus
+from infctl.store.records.gateways import GatewayRecord
 from infctl.view.humanize import reason_and_message
 from infctl.view.state.drains import group_created, group_phase, group_restarts, why_held
 from infctl.view.state.node_readiness import host_conditions

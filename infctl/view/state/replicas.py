@@ -7,10 +7,10 @@ from functools import lru_cache
 import msgspec
 
 from infctl.domain.operations.planner.spec import SleepState
-from infctl.store.controller_records import CONTROLLER
-from infctl.store.kv_store import KvStore
 from infctl.store.pool_revisions import pool_for_revision
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.controller import CONTROLLER
+from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.redact import REDACTED
 from infctl.view.state.snapshot import Snapshot

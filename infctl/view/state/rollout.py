@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from infctl.domain.errors import NotFound, UsageError
 from infctl.store.codec import BadRecord
-from infctl.store.controller_records import PoolStatus
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
+from infctl.store.records.controller import PoolStatus
 from infctl.store.spec_hash import template_hash
 from infctl.view.kinds import nearest
 from infctl.view.state.snapshot import Snapshot

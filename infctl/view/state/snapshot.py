@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
-from infctl.store.model_records import ModelTask
-from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     EventRecord,
     FaultNotice,
@@ -29,6 +24,11 @@ from infctl.store.records import (
     StreamRecord,
     Suspicion,
 )
+from infctl.store.records.controller import ControllerPause, Leader, PoolStatus, RolloutControl
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Hold, Intent, IntentStatus
+from infctl.store.records.models import ModelTask
+from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 
 _CONTROLLER_NAME = "@controller"  # the only name in `leaders` and `pauses`
 

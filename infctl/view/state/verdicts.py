@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from infctl.domain.request.poison import MARKS_FOR_ISOLATION
-from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
+from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 from infctl.view.state.snapshot import Snapshot
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from infctl.store.model_records import ModelCopy
+from infctl.store.records.models import ModelCopy
 from infctl.view.state.snapshot import Snapshot
 
 CopyState = Literal["Complete", "Downloading", "Partial", "Missing"]

@@ -10,7 +10,7 @@ from infctl.domain.errors import UsageError
 from infctl.domain.ids import request_of
 from infctl.domain.model import Contract
 from infctl.domain.request.phases import TERMINAL, Phase
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl.view.documents.build import Doc
 from infctl.view.humanize import seconds_since
 from infctl.view.kinds import nearest

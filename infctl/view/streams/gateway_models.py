@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from infctl.store.preparation_record import PreparationRecord
+from infctl.store.records.preparation import PreparationRecord
 
 
 class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):

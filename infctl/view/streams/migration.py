@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from infctl.domain.model import CONTINUED, Contract, EndpointState, Role
-from infctl.store.records import EndpointRecord, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, StreamRecord
 from infctl.view.describe.context import TERMINAL
 from infctl.view.state.snapshot import Snapshot
 

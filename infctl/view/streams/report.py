@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl.view.describe.context import TERMINAL, PageContext
 from infctl.view.describe.page import Page
 from infctl.view.describe.stream import MEANS, PROMISES, STATE_TONES, add_preparation

@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any
 
 from infctl.store.gateway_workers import group_workers, merge_workers
-from infctl.store.key_usage import KeyUsage
+from infctl.store.records.key_usage import KeyUsage
 from infctl.store.stamp import text_of
 from infctl.view.documents.build import Doc, as_document
 from infctl.view.gpu.sample import LiveGpus, format_clock_reasons

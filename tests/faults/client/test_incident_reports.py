@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 

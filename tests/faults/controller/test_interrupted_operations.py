@@ -14,8 +14,8 @@ import pytest
 
 from infctl.client.ops.intents import WrittenIntent, follow, write_intent
 from infctl.domain.operations.intents import IntentKind
-from infctl.store.intent_records import Disruptions
-from infctl.store.records import Drain
+from infctl.store.records.cluster import Drain
+from infctl.store.records.intents import Disruptions
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.lenient_timers import SHORT_LEASE
 from tests.support.clusters.noded import killed

@@ -9,7 +9,7 @@ import pytest
 
 from infctl.domain.operations.planner.spec import Placement
 from infctl.store.codec import encode
-from infctl.store.records import PoolSpec, RoleSpec
+from infctl.store.records.cluster import PoolSpec, RoleSpec
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.store.test_certificates import secured
 from tests.support.clients.stream_client import until

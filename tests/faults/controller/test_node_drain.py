@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.operations.planner.spec import Placement
-from infctl.store.records import Drain, NodeSpec, RoleSpec
+from infctl.store.records.cluster import Drain, NodeSpec, RoleSpec
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
 from tests.support.store.etcd import BINARIES

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from infctl.store.controller_records import PoolStatus
+from infctl.store.records.controller import PoolStatus
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN
 from tests.support.clusters.lenient_timers import SHORT_LEASE

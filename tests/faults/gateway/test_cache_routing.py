@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.domain.routing.prefix import block_hashes
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.monitoring.scrape import scrape

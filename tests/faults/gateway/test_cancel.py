@@ -15,9 +15,9 @@ import pytest_asyncio
 
 from infctl.client.ops.intents import WrittenIntent
 from infctl.store.codec import decode, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import IntentStatus
-from infctl.store.records import EventRecord, StreamRecord
+from infctl.store.records.cluster import EventRecord, StreamRecord
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import IntentStatus
 from infctl.store.stamp import now_ms
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running

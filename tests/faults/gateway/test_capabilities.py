@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.stream_records import PromptRecord
+from infctl.store.records.streams import PromptRecord
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.fakes.scripted_engines import WORD
 

@@ -13,7 +13,7 @@ import pytest
 
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord, Secret
+from infctl.store.records.cluster import EndpointRecord, Secret
 from tests.support.clients.readapi import ask
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import Cluster, running

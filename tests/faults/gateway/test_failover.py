@@ -17,7 +17,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl.store.stamp import ms_of
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE

@@ -8,7 +8,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import Seen, body, until, watch

@@ -11,7 +11,7 @@ import openai
 import psutil
 import pytest
 
-from infctl.store.records import Drain, Restart
+from infctl.store.records.cluster import Drain, Restart
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.one_replica import (

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from infctl.store.poison_records import LoadLimitRecord
+from infctl.store.records.poison import LoadLimitRecord
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.doctor import wait_for_finding, wait_until_clean

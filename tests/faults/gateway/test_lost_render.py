@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.stream_client import until
 from tests.support.clusters.one_replica import (
     CHAT,

@@ -10,7 +10,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.moves import ENDLESS, PROMPT, RATE, SIM, STOPPED, count_moves, flowing, moving, new_prompt
 from tests.support.clusters.stream_intents import migrate_stream

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from tests.support.clients.choices_client import Choices, listen
 from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running

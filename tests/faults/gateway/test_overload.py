@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
 from tests.support.network.net import free_ports

@@ -7,7 +7,7 @@ import resource
 import aiohttp
 import pytest
 
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import LIMITS

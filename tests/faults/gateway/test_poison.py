@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.poison_records import PoisonRecord
+from infctl.store.records.poison import PoisonRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.doctor import wait_for_finding, wait_until_clean

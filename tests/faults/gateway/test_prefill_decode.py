@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import Secret, StreamRecord
+from infctl.store.records.cluster import Secret, StreamRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from tests.support.clients.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]

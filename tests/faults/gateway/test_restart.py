@@ -19,7 +19,7 @@ from infctl.adapters.free_port import free_ports
 from infctl.domain.model import Limits
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.openai_load import LIMITS, LONG, Engines, LongStream, engines, steady_load
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.clusters.cluster import BIN

@@ -12,8 +12,8 @@ import pytest_asyncio
 
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
-from infctl.store.controller_records import PoolStatus, RoleStatus
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.controller import PoolStatus, RoleStatus
+from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.fakes.scripted_engines import WORD, Engine, Stage, staged
 

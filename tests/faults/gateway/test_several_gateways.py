@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.network.net import free_ports

@@ -8,7 +8,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
-from infctl.store.stream_records import PromptRecord
+from infctl.store.records.streams import PromptRecord
 from tests.matrix.cells import Surface
 from tests.matrix.history import History, send
 from tests.support.clients.stream_client import come_back, until

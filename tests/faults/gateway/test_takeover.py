@@ -23,8 +23,8 @@ from infctl.adapters.free_port import free_port
 from infctl.domain.request.takeover import join_segments
 from infctl.sdk import AsyncClient, Chunk
 from infctl.store.codec import decode
-from infctl.store.records import Secret, StreamRecord
-from infctl.store.stream_records import PromptRecord, SegmentRecord
+from infctl.store.records.cluster import Secret, StreamRecord
+from infctl.store.records.streams import PromptRecord, SegmentRecord
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
 from tests.support.network.proxy import proxy_to

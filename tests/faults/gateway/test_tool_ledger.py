@@ -16,7 +16,7 @@ from infctl.adapters.free_port import free_port
 from infctl.ports.store import Delete
 from infctl.sdk import RUN_AGAIN, AsyncClient, DeadlinePassed, ToolConflict, ToolFailed, ToolOutcomeUnknown, Unavailable
 from infctl.store.codec import decode, encode
-from infctl.store.stream_records import SegmentRecord
+from infctl.store.records.streams import SegmentRecord
 from tests.support.clients import paying_agent
 from tests.support.clients.anthropic_events import events_of
 from tests.support.clients.paying_agent import sql

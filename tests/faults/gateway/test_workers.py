@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from tests.faults.gateway.test_access import write_keys_file
 from tests.faults.gateway.test_restart import exit_code
 from tests.support.clients.openai_load import HELD_AT, LIMITS, LONG, LongStream, engines, steady_load

@@ -19,8 +19,8 @@ import pytest_asyncio
 
 from infctl.domain.gpu.types import normal_pci
 from infctl.store.codec import decode
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
+from infctl.store.records.gpus import GpuRecord
 from infctl_daemon.proc.exit_records import log_path
 from tests.support.clients.readapi import address, ask
 from tests.support.clients.stream_client import Seen, body, until, watch

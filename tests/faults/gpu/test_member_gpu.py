@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord, FaultNotice, NodeStatus, RankPart
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, NodeStatus, RankPart
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile

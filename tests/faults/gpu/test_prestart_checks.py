@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from infctl.domain.gpu.start_check import StartRules
-from infctl.store.records import GroupSpec, Host
+from infctl.store.records.cluster import GroupSpec, Host
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from tests.support.clients.stream_client import body, watch
 from tests.support.clusters.cluster import running

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.records import GroupSpec, Host
+from infctl.store.records.cluster import GroupSpec, Host
 from infctl_daemon.gpu import reset
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from tests.support.clusters.noded import until

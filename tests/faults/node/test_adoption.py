@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from infctl.store.controller_records import ControllerPause
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.controller import ControllerPause
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.proc import exec_request, ports, procfs
 from infctl_daemon.proc.container import SpawnRequest

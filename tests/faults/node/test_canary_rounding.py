@@ -7,7 +7,7 @@ import aiohttp
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.records import KnownAnswer
+from infctl.store.records.cluster import KnownAnswer
 from tests.faults.node.test_health import FAST, ask, generation, health_steps, inject_fault
 from tests.support.clusters.noded import CALM, node_cluster, until
 from tests.support.network.net import free_ports

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running

@@ -11,7 +11,7 @@ import psutil
 import pytest
 from huggingface_hub.utils._shared_blobs import publish_blob_to_shared_store
 
-from infctl.store.image_records import ImageSpec
+from infctl.store.records.images import ImageSpec
 from infctl_daemon.proc import procfs
 from tests.support.clients.steady_load import POOL, Operator
 from tests.support.clients.stream_client import body, until, watch

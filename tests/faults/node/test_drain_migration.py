@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import decode
-from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.records.intents import Intent, IntentStatus
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.lenient_timers import lenient_timers

@@ -17,8 +17,8 @@ import pytest
 
 from infctl.domain.group.health_events import Reason
 from infctl.store.codec import decode
-from infctl.store.intent_records import Hold
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
+from infctl.store.records.intents import Hold
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 

@@ -17,8 +17,8 @@ from infctl.client.ops.intents import write_intent
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Disruptions, Hold, Intent, IntentStatus
-from infctl.store.records import GroupStatus, NodeSpec, PoolSpec
+from infctl.store.records.cluster import GroupStatus, NodeSpec, PoolSpec
+from infctl.store.records.intents import Disruptions, Hold, Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.poison_records import PoisonRecord
-from infctl.store.records import GroupStatus, NodeSpec, Restart
+from infctl.store.records.cluster import GroupStatus, NodeSpec, Restart
+from infctl.store.records.poison import PoisonRecord
 from infctl.store.stamp import ms_of, now_ms
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import body, until, watch

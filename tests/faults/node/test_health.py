@@ -18,7 +18,7 @@ import pytest
 
 from infctl.domain.group.health_events import Reason
 from infctl.store.codec import decode
-from infctl.store.records import Condition, EndpointRecord, GroupStatus, Restart, Secret
+from infctl.store.records.cluster import Condition, EndpointRecord, GroupStatus, Restart, Secret
 from infctl_daemon.engine.argv import MARK
 from infctl_daemon.proc import procfs
 from tests.support.clusters.noded import Cluster, node_cluster, until

@@ -12,7 +12,7 @@ import msgspec
 import psutil
 import pytest
 
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clusters.cluster import running
 from tests.support.clusters.loopback_hosts import hosts_cluster

@@ -12,8 +12,8 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import encode
-from infctl.store.kv_store import MANY_TOKENS, KvStore, folder_of
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
+from infctl.store.records.kv_store import MANY_TOKENS, KvStore, folder_of
 from infctl_engine.kv_blocks import NO_PARENT
 from infctl_engine.kv_tier import COUNTS
 from tests.support.clients.readapi import address

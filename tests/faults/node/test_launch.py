@@ -14,7 +14,7 @@ import pytest
 
 from infctl.adapters.free_port import free_engine_port
 from infctl.store.codec import decode
-from infctl.store.records import EventRecord, GroupSpec, Host, KnownAnswer, Secret
+from infctl.store.records.cluster import EventRecord, GroupSpec, Host, KnownAnswer, Secret
 from infctl_daemon.proc import ports
 from tests.support.clusters.noded import Cluster, node_cluster, until
 

@@ -13,7 +13,7 @@ import pytest
 
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
-from infctl.store.records import FaultNotice, Generation, GroupSpec, Host, LaunchPlan, LaunchRecord
+from infctl.store.records.cluster import FaultNotice, Generation, GroupSpec, Host, LaunchPlan, LaunchRecord
 from infctl_daemon.engine.identity import identify
 from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
 from tests.support.clusters.noded import QUICK, until

@@ -15,7 +15,7 @@ import pytest_asyncio
 
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord, Secret
+from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.warmup import PROMPT as WARMUP_PROMPT
 from tests.support.clients.stream_client import until

@@ -13,8 +13,8 @@ import yaml
 
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Hold, Intent, IntentStatus
-from infctl.store.records import GroupStatus, PoolSpec
+from infctl.store.records.cluster import GroupStatus, PoolSpec
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
 from tests.support.clients.stream_client import Seen, body, until, watch

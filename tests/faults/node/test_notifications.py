@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.controller_records import ControllerPause
+from infctl.store.records.controller import ControllerPause
 from tests.support.clients.stream_client import until
 from tests.support.clusters.templated import templated
 

@@ -17,7 +17,7 @@ import aiohttp
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from tests.support.clients.readapi import address, ask, follow
 from tests.support.clusters.noded import CALM, Cluster, node_cluster, until
 from tests.support.network.net import free_ports

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.records import Restart
+from infctl.store.records.cluster import Restart
 from tests.support.clusters.loopback_hosts import hosts_cluster
 
 pytestmark = [pytest.mark.faults]

@@ -10,7 +10,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import Generation
+from infctl.store.records.cluster import Generation
 from tests.support.clients.openai_load import LongStream
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.standby import process_tree, wait_gone, wait_standby

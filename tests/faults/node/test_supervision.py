@@ -15,8 +15,17 @@ import msgspec
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.intent_records import Hold
-from infctl.store.records import Drain, FaultNotice, Generation, Health, KnownAnswer, LaunchRecord, Secret, Suspicion
+from infctl.store.records.cluster import (
+    Drain,
+    FaultNotice,
+    Generation,
+    Health,
+    KnownAnswer,
+    LaunchRecord,
+    Secret,
+    Suspicion,
+)
+from infctl.store.records.intents import Hold
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.argv import MARK

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from tests.support.clusters.noded import node_cluster, until
 from tests.unit.engine.test_version import install
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl.store.gateway_records import GatewayRecord, LaunchLoad
+from infctl.store.records.gateways import GatewayRecord, LaunchLoad
 from tests.support.clients.steady_load import POOL, Operator
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from infctl.store.codec import encode
-from infctl.store.records import EndpointRecord, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, PoolSpec
 from tests.support.clients.steady_load import POOL, Operator
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.templated import SETTLE_S, templated

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.records import Drain
+from infctl.store.records.cluster import Drain
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, templated

@@ -23,7 +23,7 @@ import pytest_asyncio
 from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode, encode
-from infctl.store.records import EndpointRecord, FaultNotice, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.kill import STUCK_AFTER
 from tests.support.clients.stream_client import Seen, body, until, watch

@@ -12,7 +12,7 @@ import pytest_asyncio
 from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.clusters.moves import Moves

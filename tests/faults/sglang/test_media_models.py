@@ -15,7 +15,7 @@ import pytest
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, Secret
+from infctl.store.records.cluster import EndpointRecord, Secret
 from tests.support.clusters.serve import Home, serving
 from tests.support.engines.real_engine import SGLANG_PYTHON, fast_python, need_sglang_1
 from tests.support.engines.sglang_site.fault_hooks import hold_at

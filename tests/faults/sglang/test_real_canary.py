@@ -14,7 +14,7 @@ from msgspec.structs import replace as replace_fields
 from infctl.ports.store import Put
 from infctl.store.codec import decode, encode
 from infctl.store.notifications import notify_hosts
-from infctl.store.records import CANARY_PROMPT, PoolSpec, Restart, Secret
+from infctl.store.records.cluster import CANARY_PROMPT, PoolSpec, Restart, Secret
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.answer_check import SCORE_FIELDS
 from infctl_daemon.engine.canary import Canary

@@ -11,7 +11,7 @@ import pytest
 from tokenizers import Tokenizer
 
 from infctl.domain.errors import StartFailed
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.node.launch.tokenizer import tokenizer_for
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang
 

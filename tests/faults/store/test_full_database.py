@@ -10,7 +10,7 @@ import pytest
 from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, NodeLease, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, NodeLease, Secret
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import GroupTransactions, Registration
 from tests.support.store.etcd import BINARIES, fill, live_cluster, live_etcd, store_on

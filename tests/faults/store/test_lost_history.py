@@ -10,7 +10,7 @@ import pytest
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.store.codec import encode
-from infctl.store.records import Host
+from infctl.store.records.cluster import Host
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clients.traffic import traffic
 from tests.support.clusters.cluster import BIN

@@ -14,8 +14,8 @@ import pytest
 from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
-from infctl.store.intent_records import Hold
-from infctl.store.records import Generation
+from infctl.store.records.cluster import Generation
+from infctl.store.records.intents import Hold
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clients.traffic import traffic
 from tests.support.clusters import noded as nodes

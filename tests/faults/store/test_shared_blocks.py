@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from infctl.store.stream_records import PromptRecord, ResponseRecord
+from infctl.store.records.streams import PromptRecord, ResponseRecord
 from infctl_daemon.gateway.journal.split_record import split
 from tests.support.store.etcd import BINARIES, live_etcd, store_on
 from tests.support.store.storage import make_blocks

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from infctl.ports.store import KeyValue
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clients.traffic import traffic
 from tests.support.clusters.cluster import Cluster, running

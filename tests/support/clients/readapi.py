@@ -19,7 +19,7 @@ from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.api.server import ReadApiServer
 from infctl_daemon.node.launch.exit_record import digest

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster

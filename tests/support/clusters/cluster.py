@@ -24,9 +24,9 @@ import yaml
 
 from infctl.adapters.etcd import EtcdStore, TlsFiles
 from infctl.store.codec import Record, decode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GroupStatus, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, EventRecord, FaultNotice, GroupStatus, Secret, StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile

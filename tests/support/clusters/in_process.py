@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.cli import find_settings, read_arguments
 from tests.support.store.memory_store import MemoryStore

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import aiohttp
 
-from infctl.store.kv_store import folder_of
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
+from infctl.store.records.kv_store import folder_of
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from infctl_engine.kv_blocks import NO_PARENT
 from infctl_engine.kv_sweep import Order, sweep

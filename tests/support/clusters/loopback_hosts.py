@@ -9,7 +9,7 @@ from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import decode
-from infctl.store.records import GroupSpec, Host, RankPart
+from infctl.store.records.cluster import GroupSpec, Host, RankPart
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import RecordedProcess, StateFile
 from tests.support.clusters.noded import Cluster, Noded, model, until

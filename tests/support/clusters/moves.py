@@ -7,8 +7,8 @@ import random
 import aiohttp
 
 from infctl.adapters.free_port import free_ports
-from infctl.store.intent_records import IntentStatus
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
+from infctl.store.records.intents import IntentStatus
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running

@@ -21,7 +21,7 @@ from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, Health, PoolSpec, Restart
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, Health, PoolSpec, Restart
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile
 from tests.support.clients.stream_client import PATIENCE

@@ -9,7 +9,7 @@ import json
 import httpx
 import openai
 
-from infctl.store.records import GroupStatus
+from infctl.store.records.cluster import GroupStatus
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.lenient_timers import LIMITS

@@ -25,8 +25,8 @@ from infctl.client.local.group_watch import GroupWatch
 from infctl.client.local.paired import ROLES, cut_transfers, paired_documents, restore_transfers, transfers_cut
 from infctl.client.local.plan import GATEWAY, MODEL, NODE, Engine, Layout, profile
 from infctl.store.codec import decode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import EndpointRecord, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, Secret, StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.drills import Dev

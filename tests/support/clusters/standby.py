@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import psutil
 
-from infctl.store.records import StandbyStatus
+from infctl.store.records.cluster import StandbyStatus
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster, _runs
 

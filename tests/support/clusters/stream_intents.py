@@ -9,9 +9,9 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.domain.request.phases import TERMINAL
 from infctl.ports.store import Get, Store
 from infctl.store.codec import decode
-from infctl.store.intent_records import Intent
 from infctl.store.keys import Keys
-from infctl.store.records import Generation
+from infctl.store.records.cluster import Generation
+from infctl.store.records.intents import Intent
 from infctl.store.stream_intents import build_intent, build_stream_intent, read_streams, write
 
 

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from infctl.domain.operations.planner.spec import Placement, RolloutPolicy
 from infctl.store.codec import decode, encode
-from infctl.store.controller_records import Leader, PoolStatus
-from infctl.store.records import Drain, EndpointRecord, GroupSpec, Health, PoolSpec, Restart, RoleSpec
+from infctl.store.records.cluster import Drain, EndpointRecord, GroupSpec, Health, PoolSpec, Restart, RoleSpec
+from infctl.store.records.controller import Leader, PoolStatus
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, Cluster

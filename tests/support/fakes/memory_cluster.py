@@ -20,11 +20,8 @@ from infctl.domain.errors import StoreUnavailable
 from infctl.domain.operations.planner.spec import RolloutPolicy
 from infctl.ports.store import Compare, Delete, Op, Put, TxnResult
 from infctl.store.codec import BadRecord, Record, decode, encode
-from infctl.store.controller_records import Leader, PoolStatus
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     EventRecord,
     Generation,
@@ -36,6 +33,9 @@ from infctl.store.records import (
     PoolSpec,
     RoleSpec,
 )
+from infctl.store.records.controller import Leader, PoolStatus
+from infctl.store.records.gpus import GpuRecord
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl.store.spec_hash import template_hash
 from infctl_daemon.controller import driver, election, service
 from infctl_daemon.controller.service import Controller

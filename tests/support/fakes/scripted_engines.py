@@ -20,7 +20,7 @@ from tokenizers import Tokenizer
 
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
-from infctl.store.records import EndpointRecord, FaultNotice, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Secret
 from infctl_daemon.engine.sim.model import render_chat, write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, Cluster

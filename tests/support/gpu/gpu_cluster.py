@@ -10,8 +10,8 @@ from typing import Any
 
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.records import EventRecord, NodeLease, NodeStatus
+from infctl.store.records.cluster import EventRecord, NodeLease, NodeStatus
+from infctl.store.records.gpus import GpuRecord
 from tests.support.clients.readapi import address, ask
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from infctl.domain.gpu.status import GpuView, views
-from infctl.store.gpu_records import GpuResetPolicy, Policy
+from infctl.store.records.gpus import GpuResetPolicy, Policy
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.gpu.sources import GpuSources

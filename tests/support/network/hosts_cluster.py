@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_binary import command
 from infctl.domain.errors import StoreError
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from tests.support.clusters.loopback_hosts import HostNoded
 from tests.support.clusters.loopback_hosts import Hosts as HostsCluster
 from tests.support.clusters.noded import model, until

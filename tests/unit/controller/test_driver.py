@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from infctl.domain.operations.planner import nodes
 from infctl.ports.store import Compare, Delete, Op
 from infctl.store.codec import encode
-from infctl.store.controller_records import ControllerPause, Leader
-from infctl.store.intent_records import Intent, IntentStatus
-from infctl.store.records import Drain, FaultNotice, Generation, NodeSpec, PoolSpec
+from infctl.store.records.cluster import Drain, FaultNotice, Generation, NodeSpec, PoolSpec
+from infctl.store.records.controller import ControllerPause, Leader
+from infctl.store.records.intents import Intent, IntentStatus
 from tests.support.fakes.memory_cluster import K, MemoryCluster, memory_cluster
 
 

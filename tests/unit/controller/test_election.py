@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
 from infctl_daemon.controller import driver
 from tests.support.fakes.memory_cluster import K, memory_cluster
 

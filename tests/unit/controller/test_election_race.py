@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from infctl.store.codec import decode
-from infctl.store.controller_records import Leader
 from infctl.store.keys import Keys
+from infctl.store.records.controller import Leader
 from infctl_daemon.controller.election import Deposed, elected
 from tests.support.store.racing_store import RacingStore
 

@@ -9,7 +9,7 @@ import pytest
 
 from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Compare, Op
-from infctl.store.intent_records import Intent
+from infctl.store.records.intents import Intent
 from tests.support.fakes.memory_cluster import K, MemoryCluster, memory_cluster
 
 REPLICAS = 3

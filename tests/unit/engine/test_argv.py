@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from infctl.domain.errors import ConfigError
-from infctl.store.records import GroupSpec, Health, Host
+from infctl.store.records.cluster import GroupSpec, Health, Host
 from infctl_daemon.engine import argv
 from infctl_daemon.proc import spawn
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
 from infctl_daemon.engine.kv_events import should_publish, sockets
 
 SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=8, max_queued=8)

@@ -18,8 +18,8 @@ import pytest
 
 from infctl.adapters.kv_folder import KvFolderUnusable
 from infctl.adapters.kv_folder import sweep as sweep_in_child
-from infctl.store.kv_store import KvStore
-from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.engine import kv_store
 from infctl_engine import kv_blocks, kv_tier

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine import capabilities, plugin
 from infctl_daemon.engine.client import GenerateResult
 from infctl_engine import hooks, penalties, replay, seeds

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from infctl.store.records import Secret
+from infctl.store.records.cluster import Secret
 from infctl_daemon.gateway import app
 from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.admin.test_metrics_collector import endpoint

@@ -14,7 +14,7 @@ from infctl.domain.errors import NotFound
 from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
 from infctl.domain.gpu.types import FaultClass
-from infctl.store.gpu_records import GpuRecord
+from infctl.store.records.gpus import GpuRecord
 from infctl_daemon.gpu import incident as incidents
 from infctl_daemon.gpu.bundle_files import KERNEL_BYTES, LOG_BYTES, Incident, ProcessSnapshot
 from infctl_daemon.gpu.incident import load_index, load_one, open_bundle, save

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.records import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
+from infctl.store.records.cluster import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
 from infctl_daemon.node.dry_run_members import MemberObservation
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile

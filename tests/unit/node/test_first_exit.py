@@ -10,7 +10,7 @@ import pytest
 from infctl.domain.causes import precedence
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import FaultNotice, Generation, GroupSpec, LaunchRecord, PoolSpec
+from infctl.store.records.cluster import FaultNotice, Generation, GroupSpec, LaunchRecord, PoolSpec
 from infctl_daemon.node.cluster.fault_notices import FaultNotices
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import GroupTransactions

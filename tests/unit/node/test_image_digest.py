@@ -3,9 +3,9 @@
 import json
 from unittest.mock import Mock
 
-from infctl.store.image_records import ImageSpec
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.images import ImageSpec
 from infctl_daemon.node.images import Images, ImageSettings
 from tests.support.store.racing_store import RacingStore
 

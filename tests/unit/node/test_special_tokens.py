@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from infctl.domain.errors import StartFailed
-from infctl.store.records import PromptAffixes
+from infctl.store.records.cluster import PromptAffixes
 from infctl_daemon.node.launch.tokenizer import SpecialTokens, special_tokens
 from tests.support.clients.stream_client import until
 

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from infctl.store import gateway_records, records
 from infctl.store.codec import BadRecord, Record, decode, decode_stored, encode
-from infctl.store.records import EventRecord, Generation, GroupSpec
+from infctl.store.records import cluster, gateways
+from infctl.store.records.cluster import EventRecord, Generation, GroupSpec
 
 SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=4, max_queued=4)
 KINDS = [
     kind
-    for kind in (vars(records) | vars(gateway_records)).values()
+    for kind in (vars(cluster) | vars(gateways)).values()
     if isinstance(kind, type) and issubclass(kind, Record) and kind is not Record
 ]
 
@@ -64,14 +64,14 @@ def test_unknown_fields_inside_a_nested_record_survive_too() -> None:
     value["restart"]["jitter"] = 0.5
     value["env"] = {"A": "1"}
     stored = decode_stored(GroupSpec, json.dumps(value).encode())
-    changed = msgspec.structs.replace(stored.record, env={}, restart=records.Restart(attempts=9))
+    changed = msgspec.structs.replace(stored.record, env={}, restart=cluster.Restart(attempts=9))
     rewritten = raw(stored.encode(changed))
     assert rewritten["restart"]["jitter"] == 0.5 and rewritten["restart"]["attempts"] == 9
     assert rewritten["env"] == {}, "a mapping of ours is replaced, not merged"
 
 
 def test_unknown_fields_of_a_nested_dataclass_survive() -> None:
-    stored = decode_stored(records.PoolSpec, b'{"name": "p", "model": "m", "rollout": {"jitter": 0.5}}')
+    stored = decode_stored(cluster.PoolSpec, b'{"name": "p", "model": "m", "rollout": {"jitter": 0.5}}')
     assert raw(stored.encode(stored.record))["rollout"]["jitter"] == 0.5
 
 

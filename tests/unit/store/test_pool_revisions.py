@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from infctl.store.controller_records import RevisionSettings
-from infctl.store.records import PoolSpec
+from infctl.store.records.cluster import PoolSpec
+from infctl.store.records.controller import RevisionSettings
 
 
 def test_revision_has_every_canary_field():

@@ -1,6 +1,6 @@
 """A watch shows the workers of a gateway as one gateway."""
 
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl.view.documents.changes import DocumentTracker
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot

@@ -14,7 +14,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.request.abort_check import ALARM_AFTER, MAX_LATENCY_SAMPLES, AbortLatency, Excess, have_all_advanced
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.metrics import CANCEL_TO_IDLE, WASTED

@@ -18,9 +18,9 @@ from infctl.domain.errors import StoreError
 from infctl.domain.operations.intents import CLOSED, Expire, IntentKind, State, judge
 from infctl.ports.store import Compare, KeyValue, Put, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import start_deadline_ms
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms, now_text, text_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher

@@ -19,9 +19,9 @@ from infctl.domain.request.machine import RUNNING, TERMINAL, Phase
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Get, KeyValue, Put, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import start_deadline_ms
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms, now_text
 from infctl.store.stream_intents import PREPARE_TIMEOUT_SECONDS
 from infctl_daemon.gateway.admin.abort_check import AbortCheck

@@ -12,8 +12,8 @@ from infctl import __version__
 from infctl.domain.ids import base32
 from infctl.store import stamp
 from infctl.store.codec import encode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.gateway_workers import merge_stats
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.compaction import Compactor

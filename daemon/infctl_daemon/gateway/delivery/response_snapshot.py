@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
-from infctl.store.stream_records import ResponseRecord
+from infctl.store.records.streams import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.errors import ClientError

@@ -9,7 +9,7 @@ import structlog
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import OWN_BREAKS, Break
 from infctl.domain.routing.slices import Source
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.output_stall import OutputStallDetector
 from infctl_daemon.gateway.health.pair_canary import PairCanary

@@ -21,7 +21,7 @@ import structlog
 
 from infctl.domain.model import EndpointState
 from infctl.domain.routing.pairs import PairState, possible_pairs
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.engine.answer_check import SCORE_FIELDS, TokenIds, TopLogprobs, matches_known, read_top_logprobs
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, engine_message, first_line

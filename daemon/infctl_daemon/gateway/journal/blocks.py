@@ -23,7 +23,7 @@ from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Put, Relation, Target
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.keys import Keys
-from infctl.store.stream_records import Charge, PromptRecord, ResponseRecord, SplitRecord
+from infctl.store.records.streams import Charge, PromptRecord, ResponseRecord, SplitRecord
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded, StorageBudget
 from infctl_daemon.gateway.journal.split_record import BLOCK_BYTES, Content, R, join
 from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES

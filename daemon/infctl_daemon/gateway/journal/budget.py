@@ -21,7 +21,7 @@ from infctl.domain.errors import StoreError
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Get, Put
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.stream_records import StorageUsage
+from infctl.store.records.streams import StorageUsage
 from infctl_daemon.gateway.journal.compaction import Compactor
 
 MAX_TOTAL = 0.6  # of the store's capacity

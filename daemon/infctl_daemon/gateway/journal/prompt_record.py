@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from infctl.domain.model import CONTINUED, Contract
 from infctl.domain.request.replay import required
-from infctl.store.records import EndpointRecord
-from infctl.store.stream_records import DELTAS, MEDIA, STATEFUL, Prompt, PromptRecord
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.streams import DELTAS, MEDIA, STATEFUL, Prompt, PromptRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch, multiply

@@ -17,7 +17,7 @@ from infctl.domain.request.machine import TERMINAL
 from infctl.domain.request.replay import required
 from infctl.store import stamp
 from infctl.store.codec import encode
-from infctl.store.records import EventRecord, StreamRecord, Suspicion
+from infctl.store.records.cluster import EventRecord, StreamRecord, Suspicion
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.budget import KEY_BYTES
 from infctl_daemon.gateway.journal.leases import LeasePool

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from infctl.store.codec import BadRecord, Record
-from infctl.store.stream_records import PromptRecord, ResponseRecord, SplitRecord
+from infctl.store.records.streams import PromptRecord, ResponseRecord, SplitRecord
 
 BLOCK_BYTES = 7800  # with its key, it fills two of etcd's pages
 BLOCK_IDS = BLOCK_BYTES // 4

@@ -25,7 +25,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.ids import request_of
 from infctl.ports.store import Delete, Get, KeyValue
 from infctl.store.codec import encode
-from infctl.store.stream_records import ListedSegment, PromptRecord, SegmentRecord
+from infctl.store.records.streams import ListedSegment, PromptRecord, SegmentRecord
 from infctl_daemon.gateway.journal.blocks import BlockStore
 from infctl_daemon.gateway.journal.budget import KEY_BYTES
 from infctl_daemon.gateway.journal.split_record import BLOCK_BYTES, split

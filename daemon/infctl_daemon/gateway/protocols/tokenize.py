@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import msgspec
 
-from infctl.store.records import PromptAffixes
+from infctl.store.records.cluster import PromptAffixes
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest, read_chat
 from infctl_daemon.gateway.protocols.chat.template import render_batch

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from infctl.domain.request.replay import CONTEXT_RESERVE
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.request.generation import GenerationRequest
 
 MAX_CUT_TOKENS = 2**20  # they are tokenised first, which takes seconds

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from infctl.store.records import EndpointRecord, HttpOptions
+from infctl.store.records.cluster import EndpointRecord, HttpOptions
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, multiply
 

@@ -9,7 +9,7 @@ from msgspec import Struct
 from tokenizers import Tokenizer
 
 from infctl.domain.model import Contract, Endpoint, Variant
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode

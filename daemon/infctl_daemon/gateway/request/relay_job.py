@@ -7,7 +7,7 @@ from typing import Any
 from infctl.domain.engine.embedding import EMBEDDINGS, RERANK, TASK_PATHS, can_serve, task_of
 from infctl.domain.model import Role
 from infctl.domain.request.replay import Sampling
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import invalid, not_served
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest
 from infctl_daemon.gateway.request.prepared import ServedVariant

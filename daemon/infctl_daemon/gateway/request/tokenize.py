@@ -14,7 +14,7 @@ from functools import partial
 
 from tokenizers import Tokenizer
 
-from infctl.store.records import PromptAffixes
+from infctl.store.records.cluster import PromptAffixes
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.size_limits import yield_after
 from infctl_daemon.gateway.request.validation import check_length, too_long

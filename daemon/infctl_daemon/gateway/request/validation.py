@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from infctl.domain import value
 from infctl.domain.request.replay import ANSWER_RESERVE, CONTEXT_RESERVE, Sampling
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, multiply
 from infctl_daemon.gateway.request.logprobs import Logprobs

@@ -20,8 +20,8 @@ from infctl.domain.request.events import ErrorType
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Put
 from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.records.streams import IdemRecord
 from infctl.store.stamp import ms_of, now_ms, now_text
-from infctl.store.stream_records import IdemRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import ResumeOptions
 from infctl_daemon.gateway.errors import ClientError

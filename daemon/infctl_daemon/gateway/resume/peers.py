@@ -27,7 +27,7 @@ from infctl.domain.request.takeover import OwnerProbe
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.stream_records import ResponseRecord
+from infctl.store.records.streams import ResponseRecord
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal, principal_of, set_principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions, bool_param, resume_options

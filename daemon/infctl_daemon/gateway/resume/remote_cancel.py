@@ -20,8 +20,8 @@ from infctl.domain.request.machine import TERMINAL
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Events, Put, Relist, Store
 from infctl.store.codec import decode, decode_stored
-from infctl.store.intent_records import Intent, IntentStatus
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_text
 from infctl.store.stream_intents import build_stream_intent, read_streams, write
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from infctl.domain.errors import RequestStoreUnavailable, StoreError
 from infctl.ports.store import Compare, Delete, Get, Put
 from infctl.store.codec import BadRecord, Record, encode
+from infctl.store.records.streams import Charge, ResponseRecord
 from infctl.store.stamp import now_ms
-from infctl.store.stream_records import Charge, ResponseRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.blocks import BlockStore
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded

@@ -17,9 +17,9 @@ from infctl.domain.request.machine import TERMINAL, Phase
 from infctl.domain.request.replay import ANSWER_RESERVE, CONTEXT_RESERVE
 from infctl.domain.request.trace_context import read_traceparent
 from infctl.domain.routing.admission import Priority
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.streams import PromptRecord
 from infctl.store.stamp import ms_of, now_ms
-from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.context import CAP, NO_PROGRESS, GatewayContext
 from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord, restore_jobs

@@ -15,8 +15,8 @@ from infctl.domain.request.takeover import join_segments
 from infctl.ports.store import Get, KeyValue, Put
 from infctl.store.codec import Stored, decode, decode_stored, encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
-from infctl.store.stream_records import ListedSegment, SegmentRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.streams import ListedSegment, SegmentRecord
 from infctl_engine.protocol import TokenDeltas
 
 SEGMENT_TOKENS = 128  # tokens per rewritten segment with log probabilities or deltas

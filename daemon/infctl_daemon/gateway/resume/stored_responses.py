@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from infctl.config.host_address import within_reach
 from infctl.domain.errors import StoreError
 from infctl.domain.request.events import ErrorType
-from infctl.store.stream_records import ResponseRecord
+from infctl.store.records.streams import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.response_snapshot import local_record, response_record

@@ -26,11 +26,11 @@ from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, judge
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.streams import PromptRecord
 from infctl.store.stamp import now_text
 from infctl.store.stream_lookup import read_patiently
-from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions

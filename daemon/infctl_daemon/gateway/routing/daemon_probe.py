@@ -20,7 +20,7 @@ import structlog
 from infctl.domain.errors import ConfigError
 from infctl.domain.tls_failure import explain
 from infctl.ports.tls import TlsFiles
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 
 MAX_PROBE_BYTES = 16 * 1024
 MAX_TOKENIZER_BYTES = 256 * 1024 * 1024

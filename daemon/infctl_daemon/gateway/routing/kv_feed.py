@@ -11,9 +11,9 @@ import aiohttp
 import msgspec
 import structlog
 
-from infctl.store.gateway_records import KV_FEED_LOST
 from infctl.store.kv_feed import WAIT, KvFeedReply
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.gateways import KV_FEED_LOST
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.metrics import KV_UPDATES
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from infctl.domain.model import ROUTE_CAPABILITIES, Endpoint, EndpointState
 from infctl.domain.routing.circuit_breaker import CircuitBreaker
 from infctl.domain.routing.pairs import PairState
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 
 FIRST_WITHDRAWAL_SECONDS = 60.0  # longer than a stream looks for a worker, so that it does not fail there twice
 MAX_WITHDRAWAL_SECONDS = 600.0  # each new test may cost a stream a prefill and a migration

@@ -19,7 +19,7 @@ import aiohttp
 import structlog
 
 from infctl.domain.request.events import OWN_BREAKS
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe, ProbeResult
 from infctl_daemon.gateway.upstream.connect_error import classify_connect_error
 from infctl_daemon.runtime.log import record_fields

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from infctl.store.controller_records import RevisionSettings
 from infctl.store.pool_revisions import settings_of
-from infctl.store.records import EndpointRecord, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, PoolSpec
+from infctl.store.records.controller import RevisionSettings
 from infctl.store.spec_hash import template_hash
 
 

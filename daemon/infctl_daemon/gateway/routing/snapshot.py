@@ -18,7 +18,7 @@ import structlog
 
 from infctl.domain.routing.spares import Spares
 from infctl.store import stamp
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.proc.state_file import write_durably
 

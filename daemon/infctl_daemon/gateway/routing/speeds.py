@@ -12,7 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from infctl.domain.routing.decode_speed import FIRST_RETRY_SECONDS, SLOW, Slowness, SpeedSample, compare_with_peers
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 
 MIN_STEPS = 2

@@ -29,7 +29,7 @@ from infctl.domain.routing.revisions import Revisions
 from infctl.domain.routing.slots import MeanStream
 from infctl.domain.routing.spares import Spares, with_standby
 from infctl.domain.routing.trial import TrafficShare
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.launch_health import HEALTHY, LaunchHealth
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunches
 from infctl_daemon.gateway.routing.load import ClusterLoad

@@ -12,7 +12,7 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import answering, by_variant, longest_context
 from infctl.domain.routing.selection import NoRoute, why_not
-from infctl.store.records import HttpOptions, StreamRecord
+from infctl.store.records.cluster import HttpOptions, StreamRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.routing.table import RoutingTable

@@ -18,10 +18,10 @@ from infctl.domain.routing.spares import Spares
 from infctl.ports.store import Alive, Events, Interrupted, KeyValue, Relist, Store, WatchItem
 from infctl.store import stamp
 from infctl.store.codec import BadRecord, decode
-from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
 from infctl.store.pool_revisions import stored_settings
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.controller import PoolStatus
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
 from infctl_daemon.gateway.routing.lease_grace import PROBE_INTERVAL, PROBE_TTL_SECONDS
 from infctl_daemon.gateway.routing.served_names import PoolHistory

@@ -21,7 +21,7 @@ from infctl.domain.model import EndpointState
 from infctl.domain.request.events import OWN_BREAKS, Break, ErrorType
 from infctl.domain.routing.selection import Requirements
 from infctl.domain.value import replace
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, GatewayTrouble, WorkersLost
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.upstream.connect_error import classify_connect_error

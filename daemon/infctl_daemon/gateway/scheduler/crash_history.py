@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from infctl.domain.request.poison import Suspect
-from infctl.store.poison_records import PoisonRecord
+from infctl.store.records.poison import PoisonRecord
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.auth.principal import ROLLOUT_PROBE
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch

@@ -19,8 +19,8 @@ from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.selection import NoRoute, why_not
 from infctl.domain.routing.slices import Source
 from infctl.store import stamp
-from infctl.store.records import EndpointRecord
-from infctl.store.routing_choice import RoutingChoice
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.context import NO_PROGRESS, GatewayContext
 from infctl_daemon.gateway.metrics import ATTEMPTS
 from infctl_daemon.gateway.request.context import RequestContext

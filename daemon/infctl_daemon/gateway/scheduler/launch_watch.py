@@ -18,10 +18,10 @@ from infctl.domain.request.phases import Phase
 from infctl.domain.routing.selection import NoRoute
 from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, Record, decode
-from infctl.store.controller_records import ControllerPause, Leader, PoolStatus
-from infctl.store.intent_records import Hold
 from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank, waits_for_turn
-from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
+from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
+from infctl.store.records.controller import ControllerPause, Leader, PoolStatus
+from infctl.store.records.intents import Hold
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow

@@ -25,8 +25,8 @@ from infctl.domain.routing.load_limit import (
     raise_limit,
     seconds_until_raise,
 )
-from infctl.store.poison_records import LoadLimitRecord
-from infctl.store.records import FaultNotice, GroupSpec
+from infctl.store.records.cluster import FaultNotice, GroupSpec
+from infctl.store.records.poison import LoadLimitRecord
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher

@@ -19,7 +19,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.machine import RUNNING, is_movable
 from infctl.domain.routing.slices import Source
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission

@@ -12,7 +12,7 @@ from infctl.domain.routing.peer_load import PeerReport, Recovery, combine_report
 from infctl.domain.routing.slots import Demand
 from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
-from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.routing.table import RoutingTable

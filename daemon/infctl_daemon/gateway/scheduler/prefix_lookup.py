@@ -14,7 +14,7 @@ from infctl.domain.routing.policies.session import by_session
 from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
 from infctl.domain.routing.slices import is_short_request
 from infctl.domain.routing.slots import RESERVED_OUTPUT_TOKENS
-from infctl.store.routing_choice import RoutingChoice
+from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.routing.prefix_index import Prefill, Replica

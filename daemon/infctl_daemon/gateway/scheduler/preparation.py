@@ -11,9 +11,9 @@ from infctl.domain.request import events as ev
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.slices import Caching, Context, Source
-from infctl.store.preparation_record import PreparationRecord
-from infctl.store.records import EndpointRecord
-from infctl.store.routing_choice import RoutingChoice
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.preparation import PreparationRecord
+from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.streams.stream import Stream
 

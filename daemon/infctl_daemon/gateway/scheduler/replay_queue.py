@@ -21,7 +21,7 @@ from infctl.domain.request.machine import is_movable
 from infctl.domain.request.poison import MARKS_FOR_ISOLATION, UNMARKED, Run, Suspect
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
 from infctl.domain.routing.replay_budget import MIN_SAMPLE_TOKENS, BestRate, in_time, urgency
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.metrics import BROKEN

@@ -17,7 +17,7 @@ from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import estimate_costs
 from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, compatible, pick
 from infctl.domain.value import replace
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
 from infctl_daemon.gateway.scheduler.slot_queue import Preference, SlotQueue

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from infctl.domain.request.events import Break
 from infctl.domain.request.replay import GRAMMARS, Continue
 from infctl.domain.routing.slices import Source
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.request.generation import PromptImage
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.routing.engine_client import EngineClient

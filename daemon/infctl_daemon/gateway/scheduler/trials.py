@@ -31,7 +31,7 @@ from infctl.domain.request.poison import (
     trial_delay,
 )
 from infctl.domain.routing.peer_load import PeerLoad
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.crash_history import CrashHistory

@@ -13,7 +13,7 @@ from infctl.domain.errors import StoreError
 from infctl.ports.store import Delete, KeyValue, Store, WatchEvent
 from infctl.store import stamp
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.poison_records import CrashVerdict
+from infctl.store.records.poison import CrashVerdict
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.journal.writer import JournalWriter

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from infctl.domain.engine.public_info import make_public
 from infctl.domain.request.events import ErrorType
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, json_response
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from infctl.config.security.access import Access
 from infctl.domain.request.events import ErrorType
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.auth.principal import ANYONE, principal_of
 from infctl_daemon.gateway.auth.rate_limit import rate_limiter_of
 from infctl_daemon.gateway.errors import ClientError, engine_message, invalid, json_response

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from aiohttp import web
 
-from infctl.store.stream_records import ResponseRecord
+from infctl.store.records.streams import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal, principal_of
 from infctl_daemon.gateway.delivery.respond import ResumeOptions, bool_param, starting_after
 from infctl_daemon.gateway.errors import ClientError, invalid, json_response

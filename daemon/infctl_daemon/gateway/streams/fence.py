@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from infctl.domain.request.machine import TERMINAL
 from infctl.ports.store import Compare, KeyValue
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import StreamRecord
-from infctl.store.stream_records import PromptRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.streams import PromptRecord
 from infctl_daemon.gateway.context import replaced_name
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import Epoch
-from infctl.store.transfer_record import TransferRecord
+from infctl.store.records.transfer import TransferRecord
 
 MAX_ATTEMPTS = 32
 

@@ -11,9 +11,9 @@ from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import FinishHere
-from infctl.store.preparation_record import PreparationRecord
-from infctl.store.routing_choice import RoutingChoice
-from infctl.store.transfer_record import TransferRecord
+from infctl.store.records.preparation import PreparationRecord
+from infctl.store.records.routing_choice import RoutingChoice
+from infctl.store.records.transfer import TransferRecord
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from infctl_daemon.gateway.upstream.frames import IncrementalReader

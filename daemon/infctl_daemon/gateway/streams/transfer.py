@@ -7,8 +7,8 @@ token range. A decode worker accepts KV only for its room, so KV of any other at
 from __future__ import annotations
 
 from infctl.domain.ids import room_of
-from infctl.store.records import EndpointRecord
-from infctl.store.transfer_record import TransferRecord
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.transfer import TransferRecord
 from infctl_daemon.gateway.upstream.frames import FrameMeta
 
 

@@ -16,7 +16,7 @@ from infctl.domain.causes import Cause, traits
 from infctl.domain.operations.slo import RETENTION_SECONDS, Bystanders, FaultImpact, gap_bucket_ms
 from infctl.store import stamp
 from infctl.store.fault_impact import event_of
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.table import RoutingTable
 

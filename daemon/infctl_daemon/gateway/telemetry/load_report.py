@@ -11,7 +11,7 @@ from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.events import OWN_BREAKS, Announce, Break, ErrorType
 from infctl.domain.routing.headroom import GroupUsage
 from infctl.domain.routing.slices import ASSUMED_RATE
-from infctl.store.gateway_records import KV_FEED_LOST, GatewayProblem, LaunchLoad
+from infctl.store.records.gateways import KV_FEED_LOST, GatewayProblem, LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS

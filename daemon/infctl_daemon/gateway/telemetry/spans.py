@@ -25,7 +25,7 @@ from infctl.domain.ids import Epoch, request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.phases import Phase
 from infctl.domain.request.trace_context import TraceParent, span_of, trace_of
-from infctl.store.transfer_record import TransferRecord
+from infctl.store.records.transfer import TransferRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.history import AttemptRecord
 from infctl_daemon.gateway.streams.stream import Stream

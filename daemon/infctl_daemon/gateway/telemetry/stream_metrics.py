@@ -22,7 +22,7 @@ from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.fault_cause import cause_of
 from infctl.domain.request.machine import Phase
 from infctl.store import stamp
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway import metrics as of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.table import RoutingTable

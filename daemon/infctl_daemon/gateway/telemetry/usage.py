@@ -15,7 +15,7 @@ from aiohttp.typedefs import Handler
 
 from infctl.domain.request.events import ErrorType
 from infctl.store import stamp
-from infctl.store.key_usage import KeyUsage
+from infctl.store.records.key_usage import KeyUsage
 from infctl_daemon.gateway import metrics
 from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.context import GatewayContext

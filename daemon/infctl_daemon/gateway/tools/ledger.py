@@ -20,8 +20,8 @@ from infctl.domain.tools.key import ToolKey
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Store
 from infctl.store.codec import Record, Stored, decode, encode
 from infctl.store.keys import Keys
+from infctl.store.records.tools import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, ToolRun, calls_in, decode_entry
 from infctl.store.stamp import now_text
-from infctl.store.tool_records import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, ToolRun, calls_in, decode_entry
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.journal.wait import wait_for_change

@@ -18,7 +18,7 @@ from infctl.domain.tools.key import ToolKey
 from infctl.ports.store import Compare, Put, Relation, Store, Target
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
-from infctl.store.tool_records import calls_in
+from infctl.store.records.tools import calls_in
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.request.generation import RequestBatch

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from infctl.domain.tools.execution import Action, Claim, State
 from infctl.domain.tools.key import ToolKey, parse_key
-from infctl.store.tool_records import ToolData, ToolEntry
+from infctl.store.records.tools import ToolData, ToolEntry
 from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.errors import invalid, json_response
 from infctl_daemon.gateway.protocols.json_body import any_value, decode

@@ -11,7 +11,7 @@ import msgspec
 
 from infctl.domain.engine.embedding import TASK_PATHS
 from infctl.domain.request.trace_context import TraceParent
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.upstream.connection import EngineConnection
 from infctl_daemon.gateway.upstream.frames import Frame, FrameReader

@@ -14,7 +14,7 @@ from infctl.config.host_address import in_url
 from infctl.domain.model import FRAMES, PACKED_IDS
 from infctl.domain.request.replay import Continue
 from infctl.domain.request.trace_context import TraceParent
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.upstream.frames import CumulativeReader, FrameReader, IncrementalReader
 from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options, pack_ids
 

@@ -16,7 +16,7 @@ import msgspec
 
 from infctl.domain.group.machine import Phase
 from infctl.domain.ids import NAME
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl_daemon.node.api.errors import not_found
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop

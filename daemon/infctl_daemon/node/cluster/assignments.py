@@ -6,8 +6,8 @@ from typing import TypeVar
 
 from infctl.domain.operations.intents import CLOSED, FOR_DAEMONS
 from infctl.store.codec import BadRecord, Record, decode
-from infctl.store.intent_records import Hold, Intent, IntentStatus
-from infctl.store.records import GroupSpec, LaunchPlan, LaunchRecord
+from infctl.store.records.cluster import GroupSpec, LaunchPlan, LaunchRecord
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 
 Parts = tuple[str, ...]
 R = TypeVar("R", bound=Record)

@@ -15,7 +15,7 @@ from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.store import Store
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from infctl.store.stamp import event_id, now_text
 from infctl_daemon.node.cluster.leases import RotatingLease
 

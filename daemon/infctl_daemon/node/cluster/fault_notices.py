@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from infctl.domain.causes import explains
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl.store.stamp import fault_id, now_ms, now_text
 
 

@@ -21,7 +21,7 @@ from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.keys import Keys
 from infctl.store.lease_keeper import LeaseKeeper
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl.store.stamp import now_text
 from infctl_daemon.proc.procfs import boot_id
 from infctl_daemon.runtime.log import Logger, error_fields

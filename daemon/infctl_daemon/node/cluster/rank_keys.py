@@ -15,7 +15,7 @@ from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.store import Compare, Delete, Op, Put, Relation, Store, Target
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import RankPart
+from infctl.store.records.cluster import RankPart
 from infctl.store.stamp import now_text
 
 RETRY_SECONDS = 0.5

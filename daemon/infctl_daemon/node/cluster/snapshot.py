@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import dataclass, field
 
-from infctl.store.gpu_records import GpuRecord, Policy
-from infctl.store.intent_records import Hold
-from infctl.store.model_records import WantedModels
-from infctl.store.records import GroupSpec, NodeLease, PoolSpec, RankPart, Suspicion
+from infctl.store.records.cluster import GroupSpec, NodeLease, PoolSpec, RankPart, Suspicion
+from infctl.store.records.gpus import GpuRecord, Policy
+from infctl.store.records.intents import Hold
+from infctl.store.records.models import WantedModels
 
 
 @dataclass(slots=True)

@@ -26,7 +26,7 @@ from infctl.store.codec import Record, decode, decode_stored, encode
 from infctl.store.fault_notice import event_of, launch_end_ops, withdrawal_ops
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     EventRecord,
     FaultNotice,

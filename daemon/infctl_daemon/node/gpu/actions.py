@@ -17,7 +17,7 @@ from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.group import events as gev
 from infctl.domain.group import member_events as mev
-from infctl.store.records import RankPart
+from infctl.store.records.cluster import RankPart
 from infctl_daemon.node.context import GpuSuspicion, NodeContext
 from infctl_daemon.node.gpu import drain
 from infctl_daemon.node.gpu.assignments import GpuAssignment

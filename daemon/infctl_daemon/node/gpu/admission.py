@@ -16,7 +16,7 @@ from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.state import Findings
 from infctl.domain.gpu.start_check import CANARY, StartRules, chosen, lifted_by, occupied, refuse, unmonitored
 from infctl.domain.gpu.status import MAX_MISSED_SAMPLES, is_fresh, views
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.argv import uses_gpus
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.gpu.assignments import GpuAssignment

@@ -14,7 +14,7 @@ from infctl.domain.engine.mounts import Mount
 from infctl.domain.errors import StartFailed
 from infctl.domain.gpu.events import CanaryEnded
 from infctl.domain.gpu.sample import CheckResult
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.argv import group_env, python_of
 from infctl_daemon.gpu import canary
 from infctl_daemon.node.context import NodeContext

@@ -12,7 +12,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.errors import NotReady
 from infctl.domain.group import events as gev
 from infctl.domain.group.machine import ALIVE, Phase
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
 

@@ -16,7 +16,7 @@ from infctl.domain.gpu.findings.state import Findings
 from infctl.domain.gpu.sample import GpuSample
 from infctl.domain.gpu.status import GpuView, views
 from infctl.domain.gpu.types import gpu_name
-from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.records.gpus import FindingRecord, GpuRecord
 from infctl.store.stamp import text_of
 from infctl_daemon.proc.state_file import write_durably
 from infctl_daemon.runtime.log import Logger

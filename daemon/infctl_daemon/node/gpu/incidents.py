@@ -12,7 +12,7 @@ from dataclasses import replace
 from infctl.domain.errors import InfctlError
 from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.types import FaultClass
-from infctl.store.gpu_records import GpuRecord
+from infctl.store.records.gpus import GpuRecord
 from infctl.store.stamp import now_text
 from infctl_daemon.gpu import incident
 from infctl_daemon.gpu.bundle_files import Incident, ProcessSnapshot

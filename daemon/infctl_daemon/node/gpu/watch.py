@@ -27,8 +27,8 @@ from infctl.domain.gpu.start_check import DEFAULTS, StartRules, chosen, occupied
 from infctl.domain.gpu.status import views
 from infctl.domain.gpu.types import FaultClass, gpu_name
 from infctl.domain.gpu.xid.decode import Rule
-from infctl.store.gpu_records import FindingRecord, GpuRecord
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.gpus import FindingRecord, GpuRecord
 from infctl_daemon.engine.argv import uses_gpus
 from infctl_daemon.gpu.pci import nvidia_gpus
 from infctl_daemon.node.context import NodeContext

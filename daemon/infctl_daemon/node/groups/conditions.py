@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from infctl.domain.group.health import HealthCondition
 from infctl.domain.group.machine import ALIVE, Group, Phase
-from infctl.store.records import Condition
+from infctl.store.records.cluster import Condition
 from infctl.store.stamp import now_text
 
 _STATUS_TEXTS = {True: "True", False: "False", None: "Unknown"}

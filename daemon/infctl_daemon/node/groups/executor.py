@@ -11,7 +11,7 @@ from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl.store.stamp import now_ms, text_of
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.base_executor import STUCK, BaseExecutor, classify_start_failure

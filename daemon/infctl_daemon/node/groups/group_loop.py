@@ -20,7 +20,7 @@ from infctl.domain.group.machine import Group, Phase, step
 from infctl.domain.group.restart import RestartPolicy, what_clears
 from infctl.store.codec import encode
 from infctl.store.launch_forecast import LaunchTime
-from infctl.store.records import FaultNotice, GroupSpec, GroupStatus
+from infctl.store.records.cluster import FaultNotice, GroupSpec, GroupStatus
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.base_executor import STUCK

@@ -10,7 +10,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.errors import NotReady, StartFailed
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member_events import MemberEffect, MemberEvent
-from infctl.store.records import FaultNotice, GroupSpec, LaunchPlan, PoolSpec
+from infctl.store.records.cluster import FaultNotice, GroupSpec, LaunchPlan, PoolSpec
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.node.cluster.fault_notices import FaultNotices

@@ -10,7 +10,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member import ALIVE, Member, Phase, step
 from infctl.domain.group.member_events import MemberEvent
-from infctl.store.records import LaunchPlan
+from infctl.store.records.cluster import LaunchPlan
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.member_executor import MemberExecutor

@@ -12,7 +12,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.group import member_events as ev
 from infctl.domain.model import Limits
 from infctl.store.codec import decode
-from infctl.store.records import FaultNotice, LaunchPlan, LaunchRecord
+from infctl.store.records.cluster import FaultNotice, LaunchPlan, LaunchRecord
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.gpu_port import GpuPort
 from infctl_daemon.node.groups.member_executor import leave_after, node_rank

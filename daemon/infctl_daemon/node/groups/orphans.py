@@ -18,8 +18,8 @@ from infctl.domain.request.machine import RUNNING
 from infctl.domain.request.orphans import EngineWork, OrphanAction, has_full_rid, judge
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl.store.stamp import now_text
 from infctl_daemon.node.cluster.leases import EVENT_TTL
 from infctl_daemon.node.context import NodeContext

@@ -14,7 +14,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.group.events import PoisonFound
 from infctl.domain.group.state import Group
 from infctl.store.codec import BadRecord, decode
-from infctl.store.poison_records import PoisonRecord
+from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.node.context import NodeContext
 
 FIRST_POLL = 0.5  # a verdict follows its last crash by about a second,

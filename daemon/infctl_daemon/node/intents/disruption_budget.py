@@ -15,11 +15,11 @@ from infctl.domain.errors import StoreError, StoreUnavailable
 from infctl.domain.operations.disruption import DisruptionBlock, judge
 from infctl.ports.store import Compare, Get, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
-from infctl.store.controller_records import PoolStatus
-from infctl.store.intent_records import Disruption, Disruptions
 from infctl.store.keys import Keys
 from infctl.store.permits import check_permits
-from infctl.store.records import EndpointRecord, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, PoolSpec
+from infctl.store.records.controller import PoolStatus
+from infctl.store.records.intents import Disruption, Disruptions
 from infctl.store.stamp import now_text
 
 MAX_TRIES = 8

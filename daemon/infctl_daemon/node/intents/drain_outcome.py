@@ -7,7 +7,7 @@ import asyncio
 from infctl.domain.errors import RequestStoreUnavailable, StoreError
 from infctl.ports.store import Get
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.node.context import NodeContext
 
 ON_WORKER = frozenset({"ADMITTED", "PREFILLING", "TRANSFERRING", "DECODING"})

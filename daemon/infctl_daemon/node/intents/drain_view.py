@@ -11,9 +11,9 @@ from typing import TypeVar
 
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.node.cluster.watcher import StoreWatcher
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import cancel_and_wait

@@ -21,7 +21,7 @@ from infctl.domain.operations.disruption import REPLACE_FIRST, DisruptionBlock
 from infctl.domain.operations.drain import Drain, DrainSchedule, Result, Stage
 from infctl.domain.operations.drain_progress import progress
 from infctl.store.codec import BadRecord
-from infctl.store.intent_records import DrainProgress
+from infctl.store.records.intents import DrainProgress
 from infctl.store.stamp import now_ms, now_text, text_of
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop

@@ -17,9 +17,9 @@ from infctl.domain.operations.drain import DrainSchedule, Result
 from infctl.domain.operations.intents import State
 from infctl.ports.store import Compare, Delete, Op, Put
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
-from infctl.store.controller_records import CONTROLLER
-from infctl.store.intent_records import Hold, Intent, IntentStatus
-from infctl.store.records import NodeSpec
+from infctl.store.records.cluster import NodeSpec
+from infctl.store.records.controller import CONTROLLER
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl.store.stamp import now_ms, now_text, text_of
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop

@@ -17,9 +17,9 @@ from infctl.domain.operations.planner.timers import Memory, Timers
 from infctl.ports.store import Compare, Delete, Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.fence import BY_INFCTL
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.intent_timer import start_deadline_ms
 from infctl.store.keys import Keys
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.assignments import Assignments
 from infctl_daemon.node.cluster.leases import RotatingLease

@@ -28,8 +28,8 @@ from infctl.domain.operations.intents import (
 )
 from infctl.ports.store import Compare, Delete, Op
 from infctl.store.codec import decode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import start_deadline_ms
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.leases import RotatingLease
 from infctl_daemon.node.context import NodeContext

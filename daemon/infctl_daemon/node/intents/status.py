@@ -16,9 +16,9 @@ from infctl.domain.errors import LeaseLost, StoreError
 from infctl.domain.operations.intents import CLOSED
 from infctl.ports.store import Compare, Get, Op, Put, Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import Generation
+from infctl.store.records.cluster import Generation
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_text
 from infctl_daemon.node.cluster.leases import RotatingLease
 from infctl_daemon.runtime.backoff import backoff

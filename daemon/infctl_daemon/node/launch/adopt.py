@@ -15,7 +15,7 @@ import yaml
 
 from infctl.domain.causes import Cause
 from infctl.domain.errors import StartFailed
-from infctl.store.records import GroupSpec, LaunchPlan, PoolSpec
+from infctl.store.records.cluster import GroupSpec, LaunchPlan, PoolSpec
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.kv_events import count_caches

@@ -14,7 +14,7 @@ from infctl.domain.engine.flags import (
     values_of,
 )
 from infctl.domain.engine.settings import choose_max_running
-from infctl.store.records import EndpointRecord, HttpOptions
+from infctl.store.records.cluster import EndpointRecord, HttpOptions
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.engine_info import adapters_of

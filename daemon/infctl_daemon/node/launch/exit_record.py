@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl.store.stamp import now_text, text_of
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.state import ExitInfo, Launch

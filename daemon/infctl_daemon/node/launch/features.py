@@ -6,7 +6,7 @@ import contextlib
 
 from infctl.domain.errors import StoreError
 from infctl.store.codec import BadRecord, decode, encode
-from infctl.store.records import FeatureUse
+from infctl.store.records.cluster import FeatureUse
 from infctl.store.stamp import now_ms
 from infctl_daemon.engine.warmup import FEATURES
 from infctl_daemon.node.context import NodeContext

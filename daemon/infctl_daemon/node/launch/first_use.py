@@ -18,7 +18,7 @@ from infctl.domain.causes import Cause, Kind, Precedence, Recovery, traits
 from infctl.domain.errors import StoreError
 from infctl.domain.group.restart import MAX_RETRY, RestartPolicy
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import EndpointRecord, GroupSpec
+from infctl.store.records.cluster import EndpointRecord, GroupSpec
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.engine import capabilities
 from infctl_daemon.engine.warmup import FEATURES, STEPS, Warmup

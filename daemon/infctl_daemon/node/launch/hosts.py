@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable
 from infctl.config.host_address import is_loopback
 from infctl.domain.errors import StoreError
 from infctl.store.codec import BadRecord
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.records import GroupSpec, RankPart
+from infctl.store.records.cluster import GroupSpec, RankPart
+from infctl.store.records.gpus import GpuRecord
 from infctl_daemon.engine import roles
 from infctl_daemon.node.cluster.transactions import write_plan
 from infctl_daemon.node.context import GpuSuspicion, NodeContext

@@ -25,7 +25,7 @@ from infctl.domain.engine.hub import Repo, describe_download, describe_lack_of_r
 from infctl.domain.errors import ConfigError, StartFailed, StoreError
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import decode, encode
-from infctl.store.records import GroupSpec, ModelCommit
+from infctl.store.records.cluster import GroupSpec, ModelCommit
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import Download, NodeContext
 from infctl_daemon.node.launch import hub_child

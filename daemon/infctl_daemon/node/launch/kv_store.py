@@ -20,7 +20,7 @@ import msgspec
 from infctl.adapters.kv_folder import FolderReport, KvFolderUnusable, sweep
 from infctl.domain.engine.flags import value_of
 from infctl.domain.model import Role
-from infctl.store.kv_store import MANY_TOKENS, KvUse, folder_of
+from infctl.store.records.kv_store import MANY_TOKENS, KvUse, folder_of
 from infctl_daemon.engine import kv_store
 from infctl_daemon.engine.version import Build
 from infctl_daemon.node import metrics

@@ -20,7 +20,7 @@ from infctl.domain.engine.flags import TOKENIZER_PATH, rewritten, value_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.model import Role
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import GroupSpec, LaunchPlan, NodeLease, PoolSpec
+from infctl.store.records.cluster import GroupSpec, LaunchPlan, NodeLease, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import identity, kv_events, plugin

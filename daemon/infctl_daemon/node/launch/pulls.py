@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from infctl.domain.errors import NotFound, StoreError
 from infctl.domain.operations.planner.spec import needs_pull
 from infctl.store.codec import BadRecord, decode
-from infctl.store.image_records import PullStatus
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
+from infctl.store.records.images import PullStatus
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hub

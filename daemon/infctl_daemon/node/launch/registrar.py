@@ -18,9 +18,9 @@ from infctl.domain.group.events import GroupEvent
 from infctl.domain.model import Role
 from infctl.ports.store import Get
 from infctl.store.codec import BadRecord, decode
-from infctl.store.controller_records import PoolStatus
 from infctl.store.pool_revisions import pool_for_revision
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, PoolSpec, Secret
+from infctl.store.records.controller import PoolStatus
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.fault_notices import FaultNotices
 from infctl_daemon.node.cluster.transactions import ClaimRejected

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from infctl.domain.engine.flags import TOKENIZER_PATH, value_of
 from infctl.domain.engine.mounts import Mount
-from infctl.store.kv_store import folder_of
+from infctl.store.records.kv_store import folder_of
 from infctl_daemon.engine import kv_events, plugin
 from infctl_daemon.engine.argv import EngineCommand
 from infctl_daemon.node.context import NodeContext

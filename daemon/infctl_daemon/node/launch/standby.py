@@ -22,7 +22,7 @@ from infctl.domain.group.restart import RestartPolicy
 from infctl.domain.group.standby import expects_launch, find_conflict, may_start
 from infctl.domain.group.state import Group
 from infctl.domain.ids import launch_id
-from infctl.store.records import GroupSpec, PoolSpec, StandbyStatus
+from infctl.store.records.cluster import GroupSpec, PoolSpec, StandbyStatus
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.engine import plugin
 from infctl_daemon.node.context import NodeContext

@@ -13,7 +13,7 @@ import msgspec
 
 from infctl.config.host_address import LOOPBACK, in_url
 from infctl.domain.causes import Precedence
-from infctl.store.records import FeatureUse, GroupSpec, LaunchPlan, PoolSpec
+from infctl.store.records.cluster import FeatureUse, GroupSpec, LaunchPlan, PoolSpec
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.canary import Canary

@@ -22,7 +22,7 @@ import msgspec
 from infctl.domain.engine.flags import TOKENIZER_PATH, spells, value_of
 from infctl.domain.engine.hub import needed_files, weight_files
 from infctl.domain.errors import StartFailed
-from infctl.store.records import GroupSpec, PromptAffixes
+from infctl.store.records.cluster import GroupSpec, PromptAffixes
 from infctl_daemon.engine import tokenizer_child
 from infctl_daemon.engine.argv import python_of
 from infctl_daemon.engine.digests import file_digest

@@ -9,7 +9,7 @@ import pytest
 from infctl.client.demo.fault import InjectedFault
 from infctl.client.demo.report import Arrivals
 from infctl.client.demo.verdict import GroupLaunch, Observations, assemble
-from infctl.store.records import EventRecord, FaultNotice
+from infctl.store.records.cluster import EventRecord, FaultNotice
 
 BEFORE = GroupLaunch("a", "a-old", 1)
 AFTER = GroupLaunch("a", "a-new", 2)

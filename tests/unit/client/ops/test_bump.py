@@ -7,9 +7,9 @@ import pytest
 from infctl.client.ops.bump import FenceTarget, bump, read_launch
 from infctl.domain.errors import Conflict, NotFound
 from infctl.store.codec import Record, decode, encode
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import FaultNotice, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.cluster import FaultNotice, Generation, GroupSpec, LaunchRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("c")

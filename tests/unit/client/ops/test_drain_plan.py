@@ -15,9 +15,9 @@ from infctl.client.ops.intents import find_open, write_intent
 from infctl.domain.errors import NotFound
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import encode
-from infctl.store.intent_records import DrainProgress, Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, GroupStatus, Host, NodeLease, NodeSpec, NodeStatus, RankPart
+from infctl.store.records.cluster import GroupSpec, GroupStatus, Host, NodeLease, NodeSpec, NodeStatus, RankPart
+from infctl.store.records.intents import DrainProgress, Hold, Intent, IntentStatus
 from infctl.view.state.drains import executors, groups_on, intent_rows, node_phase, open_intents
 from infctl.view.state.snapshot import Snapshot
 from tests.support.store.memory_store import MemoryStore

@@ -6,8 +6,8 @@ import pytest
 
 from infctl.client.ops.gpus import write_clear
 from infctl.domain.errors import NotFound
-from infctl.store.gpu_records import GpuRecord
 from infctl.store.keys import Keys
+from infctl.store.records.gpus import GpuRecord
 from infctl.view.state.gpus import Gpu
 from tests.support.store.memory_store import MemoryStore
 

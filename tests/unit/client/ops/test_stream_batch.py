@@ -15,10 +15,10 @@ from infctl.domain.operations.bulk import Fate, Outcome
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Events, Put
 from infctl.store.codec import decode, encode
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.view.streams.filter import StreamFilter
 from tests.support.store.memory_store import MemoryStore
 

@@ -15,7 +15,7 @@ from infctl.domain.errors import StoreDenied, StoreFull, StoreUnavailable
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import NodeSpec, PoolSpec
+from infctl.store.records.cluster import NodeSpec, PoolSpec
 from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()

@@ -8,7 +8,7 @@ from infctl.client.ops.delete import delete, read_object
 from infctl.domain.errors import Conflict
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, GroupSpec, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, PoolSpec
 from tests.support.store.racing_store import RacingStore
 
 KEYS = Keys()

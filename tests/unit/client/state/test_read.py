@@ -11,7 +11,7 @@ from infctl.domain.errors import Compacted
 from infctl.ports.store import RangeResult
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, PoolSpec
+from infctl.store.records.cluster import EventRecord, PoolSpec
 from infctl.view.kinds import Kind
 from tests.support.store.memory_store import MemoryStore
 

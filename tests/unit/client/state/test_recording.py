@@ -12,8 +12,8 @@ import pytest
 from infctl.client.state.recording import Recorder, Recording, apply
 from infctl.domain.errors import ConfigError
 from infctl.store.codec import encode
-from infctl.store.controller_records import PoolRevision, PoolStatus
-from infctl.store.records import GroupSpec, RoleSpec, StreamRecord
+from infctl.store.records.cluster import GroupSpec, RoleSpec, StreamRecord
+from infctl.store.records.controller import PoolRevision, PoolStatus
 from infctl.view.state.snapshot import Snapshot
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)

@@ -14,7 +14,7 @@ from infctl.client.ops.specs import to_specs
 from infctl.config.documents.group import GroupPart
 from infctl.config.documents.load import load_documents, read_documents
 from infctl.domain.errors import ConfigError
-from infctl.store.records import GroupSpec, Host, PoolSpec
+from infctl.store.records.cluster import GroupSpec, Host, PoolSpec
 
 UUIDS = [f"GPU-0000000{i}-0000-0000-0000-000000000000" for i in range(4)]
 

@@ -12,8 +12,8 @@ from infctl.config.documents.load import load_documents
 from infctl.domain.errors import ConfigError
 from infctl.domain.gpu.types import FaultClass
 from infctl.store.codec import decode
-from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
+from infctl.store.records.gpus import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from tests.support.store.memory_store import MemoryStore
 
 HEAD = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\n"

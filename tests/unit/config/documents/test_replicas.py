@@ -13,7 +13,7 @@ from infctl.client.ops.specs import to_specs
 from infctl.config.documents.load import load_documents, read_documents
 from infctl.config.validation.check import Part
 from infctl.domain.errors import ConfigError
-from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.spec_hash import template_hash
 
 TEMPLATE = {"engine": "sim", "modelPath": "/m", "maxRunning": 4, "maxQueued": 8}

@@ -22,7 +22,7 @@ from infctl.domain.operations.slo import (
     merge_impacts,
 )
 from infctl.store.fault_impact import event_of, impact_of
-from infctl.store.slo_records import SloPolicy
+from infctl.store.records.slo import SloPolicy
 from infctl.view.reports.slo import COLUMNS, objectives, spenders
 from infctl_daemon.gateway.telemetry.fault_impact import MAX_FAULTS, QUIET_SECONDS, FaultImpactTracker
 

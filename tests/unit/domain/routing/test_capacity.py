@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from infctl.domain.errors import NotFound
 from infctl.domain.routing.capacity import LostStream, Survivor, absorb
 from infctl.domain.routing.headroom import GroupUsage, Headroom, headroom
-from infctl.store.gateway_records import GatewayRecord, LaunchLoad
 from infctl.store.keys import Keys
-from infctl.store.records import NodeStatus
+from infctl.store.records.cluster import NodeStatus
+from infctl.store.records.gateways import GatewayRecord, LaunchLoad
 from infctl.view.reports.capacity import Loss, each_loss, plan, worst_first
 from infctl.view.state.snapshot import Snapshot
 from tests.unit.view.dashboard.test_board import put, serving_snapshot, stream

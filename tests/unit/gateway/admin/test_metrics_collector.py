@@ -10,7 +10,7 @@ from aiohttp.test_utils import make_mocked_request
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as read_text
 
-from infctl.store.records import EndpointRecord, Secret
+from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
 from infctl_daemon.runtime.exposition import MAX_SERIES, encode_metrics, metrics_response
 from infctl_daemon.runtime.metrics import Catalogue, Family, MetricStore

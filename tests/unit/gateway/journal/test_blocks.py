@@ -7,7 +7,7 @@ import pytest
 from infctl.ports.store import Delete
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.stream_records import PromptRecord
+from infctl.store.records.streams import PromptRecord
 from infctl_daemon.gateway.journal.split_record import split
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_blocks

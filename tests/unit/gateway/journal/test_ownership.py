@@ -11,7 +11,7 @@ from infctl.domain.request.events import Break
 from infctl.domain.request.replay import FinishHere
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.gateway.journal import ownership as module
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.writer import JournalWriter

@@ -5,8 +5,8 @@ import pytest
 
 from infctl.domain.model import Contract
 from infctl.store.codec import decode, encode
-from infctl.store.records import EndpointRecord
-from infctl.store.stream_records import PromptRecord
+from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.streams import PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import (
     MAX_CHOICES,
     MAX_LOGPROBS,

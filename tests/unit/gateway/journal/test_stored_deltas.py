@@ -1,7 +1,7 @@
 """A takeover finds the engine's deltas and its parser state in the journal."""
 
 from infctl.store.codec import decode, encode
-from infctl.store.stream_records import DELTAS, PromptRecord
+from infctl.store.records.streams import DELTAS, PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import restore_jobs
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
 from infctl_engine.protocol import Rendered

@@ -10,8 +10,8 @@ import pytest
 
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
-from infctl.store.stream_records import PromptRecord, SegmentRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.streams import PromptRecord, SegmentRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal import token_log as module
 from infctl_daemon.gateway.journal.token_log import SEGMENT_TOKENS, TokenLog

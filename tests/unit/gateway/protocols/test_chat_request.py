@@ -7,7 +7,7 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl.domain.parsing.output import ParserOptions
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import read_chat

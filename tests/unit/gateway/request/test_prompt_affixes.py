@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from tokenizers import Tokenizer, models, processors
 
-from infctl.store.records import PromptAffixes, Secret
+from infctl.store.records.cluster import PromptAffixes, Secret
 from infctl_daemon.gateway.request.tokenize import LONG, encode, encode_within
 from infctl_daemon.gateway.routing.variants import Variants
 from tests.support.clusters.in_process import in_process

@@ -4,8 +4,8 @@ import pytest
 
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
-from infctl.store.stream_records import ResponseRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.streams import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller

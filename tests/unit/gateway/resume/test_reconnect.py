@@ -18,9 +18,9 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import Phase
 from infctl.domain.request.takeover import OwnerProbe
 from infctl.store.codec import Stored, encode
-from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.gateways import GatewayRecord
 from infctl.store.stamp import ms_of, now_ms, text_of
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.delivery import respond

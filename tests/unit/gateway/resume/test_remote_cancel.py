@@ -8,7 +8,7 @@ import pytest
 from infctl.domain.errors import StoreUnavailable
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume import remote_cancel

@@ -9,8 +9,8 @@ import pytest
 
 from infctl.domain.errors import StoreUnavailable
 from infctl.store.keys import Keys
+from infctl.store.records.streams import ResponseRecord
 from infctl.store.roles import Role, grants
-from infctl.store.stream_records import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume import response_store

@@ -8,7 +8,7 @@ import pytest
 
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.resume.stored_request import StoredRequest, make_reads, read_stored

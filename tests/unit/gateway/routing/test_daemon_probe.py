@@ -19,7 +19,7 @@ from infctl.ports.store import Delete
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, Generation, Secret
+from infctl.store.records.cluster import EndpointRecord, Generation, Secret
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.routing import lease_grace as grace_module
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe, ProbeResult

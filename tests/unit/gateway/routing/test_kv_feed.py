@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.metrics import KV_UPDATES
 from infctl_daemon.gateway.routing.kv_feed import START
 from infctl_daemon.node.launch import kv_feed

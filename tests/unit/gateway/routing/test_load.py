@@ -7,7 +7,7 @@ import pytest
 from infctl.domain.model import Endpoint
 from infctl.domain.routing.admission import AdmissionLimits, Priority, count_free
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache

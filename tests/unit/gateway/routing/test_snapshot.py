@@ -12,7 +12,7 @@ import pytest
 from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.routing import snapshot as module
 from infctl_daemon.gateway.routing import watcher as watcher_module

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from infctl.domain.request.replay import Sampling
 from infctl.domain.routing.decode_speed import is_worth_moving
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.speeds import DecodeSpeeds
 

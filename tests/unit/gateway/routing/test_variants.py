@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from infctl.domain.request.events import ErrorType
-from infctl.store.records import EndpointRecord, Secret, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, Secret, StreamRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants

@@ -14,7 +14,7 @@ from infctl.domain.routing.circuit_breaker import CircuitBreaker
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.routing import lease_grace as grace_module
 from infctl_daemon.gateway.routing.lease_grace import LeaseGrace, Liveness, UnverifiedLaunches

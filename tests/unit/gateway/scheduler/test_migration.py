@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import msgspec
 
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 

@@ -17,7 +17,7 @@ from infctl.domain.request.phases import Phase
 from infctl.domain.request.poison import Engine, Suspect, find_barred
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.peer_load import PeerLoad
-from infctl.store.records import FaultNotice
+from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.scheduler import replay_queue as module
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue

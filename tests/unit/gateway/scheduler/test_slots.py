@@ -7,7 +7,7 @@ import pytest
 from infctl.domain.routing.admission import RANK, Priority
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.slots import Demand
-from infctl.store.records import EndpointRecord, Secret
+from infctl.store.records.cluster import EndpointRecord, Secret
 from tests.support.clusters.in_process import in_process
 
 BATCH = RANK[Priority.BATCH]

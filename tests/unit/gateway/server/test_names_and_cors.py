@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from infctl.config.origin import origin
 from infctl.config.security.access import Access
-from infctl.store.records import PoolSpec, Secret
+from infctl.store.records.cluster import PoolSpec, Secret
 from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER

@@ -16,7 +16,7 @@ from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.fault_cause import cause_of
 from infctl.domain.request.replay import FinishHere
 from infctl.store.fault_impact import impact_of
-from infctl.store.records import EventRecord
+from infctl.store.records.cluster import EventRecord
 from infctl_daemon.gateway.metrics import ENDED, MIGRATIONS
 from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics

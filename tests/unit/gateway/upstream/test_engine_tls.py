@@ -16,7 +16,7 @@ import pytest
 from infctl.domain.errors import ConfigError, NotReady
 from infctl.domain.model import EndpointState
 from infctl.domain.tls_failure import explain
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.engine import tls as module
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.engine.tls import EngineTls

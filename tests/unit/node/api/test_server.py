@@ -16,7 +16,7 @@ from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import NodeUnreachable
 from infctl.domain.group.machine import Group, Phase
 from infctl.ports.tls import TlsFiles
-from infctl.store.records import NodeLease
+from infctl.store.records.cluster import NodeLease
 from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.node.api import logs as api_logs
 from infctl_daemon.node.api import routes as api_routes

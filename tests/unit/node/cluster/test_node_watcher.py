@@ -13,9 +13,9 @@ from infctl.client.ops.intents import write_intent
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, Host, LaunchPlan, LaunchRecord, PoolSpec
+from infctl.store.records.cluster import GroupSpec, Host, LaunchPlan, LaunchRecord, PoolSpec
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl_daemon.node.cluster import node_watcher
 from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 from infctl_daemon.node.cluster.relay import NotificationRelay

@@ -12,7 +12,7 @@ from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Compare, Delete, Op, Put, TxnResult
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     FaultNotice,
     GroupSpec,

@@ -11,7 +11,7 @@ import pytest
 from infctl.ports.store import Compare, Op, Put, TxnResult
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import FaultNotice, LaunchRecord, RankPart
+from infctl.store.records.cluster import FaultNotice, LaunchRecord, RankPart
 from infctl_daemon.node.cluster import rank_keys
 from infctl_daemon.node.cluster.rank_keys import RankKeys
 from tests.support.clusters.noded import until

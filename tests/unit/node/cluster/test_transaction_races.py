@@ -6,7 +6,7 @@ from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, GroupSpec, NodeLease, Secret
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, GroupSpec, NodeLease, Secret
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import ClaimRejected, GroupTransactions
 from tests.support.store.racing_store import RacingStore

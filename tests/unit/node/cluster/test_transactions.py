@@ -13,7 +13,15 @@ from infctl.domain.errors import StoreFull, StoreUnavailable
 from infctl.ports.store import Compare, Delete, Get, Op, TxnResult
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, Generation, GroupSpec, LaunchRecord, NodeLease, Secret
+from infctl.store.records.cluster import (
+    EndpointRecord,
+    FaultNotice,
+    Generation,
+    GroupSpec,
+    LaunchRecord,
+    NodeLease,
+    Secret,
+)
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import ClaimRejected, GroupTransactions, Registration
 from tests.support.store.memory_store import MemoryStore

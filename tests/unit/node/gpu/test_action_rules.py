@@ -10,8 +10,8 @@ from infctl.domain.gpu.events import Judge, StopRouting
 from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.group import events as gev
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.records import RankPart
+from infctl.store.records.cluster import RankPart
+from infctl.store.records.gpus import GpuRecord
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.gpu import drain as gpu_drain
 from infctl_daemon.node.gpu.actions import GpuActions

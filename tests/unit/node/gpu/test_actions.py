@@ -15,8 +15,8 @@ from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.group import events as gev
 from infctl.domain.group import member_events as mev
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.records import RankPart
+from infctl.store.records.cluster import RankPart
+from infctl.store.records.gpus import GpuRecord
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.context import GpuSuspicion
 from infctl_daemon.node.gpu import drain as gpu_drain

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
-from infctl.store.records import GroupSpec, Host
+from infctl.store.records.cluster import GroupSpec, Host
 from infctl_daemon.node.gpu.assignments import GpuAssignment, GpuAssignments, pcis_of
 from infctl_daemon.node.groups.local_view import LocalLaunch
 from infctl_daemon.node.launch.state import Launch

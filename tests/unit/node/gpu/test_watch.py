@@ -19,7 +19,7 @@ from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
 from infctl.domain.gpu.types import FaultClass, GpuState
 from infctl.domain.group import events as gev
 from infctl.domain.group.machine import Phase
-from infctl.store.intent_records import Hold
+from infctl.store.records.intents import Hold
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.gpu import watch as gpu_watch
 from infctl_daemon.node.gpu.findings_store import StoredFindings

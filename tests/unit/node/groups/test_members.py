@@ -14,7 +14,7 @@ import pytest
 from infctl.domain.causes import Cause
 from infctl.domain.group import member_events as ev
 from infctl.store.codec import BadRecord, encode
-from infctl.store.records import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
+from infctl.store.records.cluster import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.groups.member_executor import MemberExecutor
 from infctl_daemon.node.groups.members import MemberRegistry

@@ -16,7 +16,7 @@ from infctl.domain.model import Limits
 from infctl.ports.store import Put
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups import orphans as orphans_module
 from infctl_daemon.node.groups.orphans import OrphanReaper

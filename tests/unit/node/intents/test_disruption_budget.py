@@ -10,9 +10,9 @@ import pytest
 from infctl.domain.operations.disruption import Rule
 from infctl.ports.store import Delete, TxnResult
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Disruption, Disruptions, DrainProgress, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, GroupSpec, NodeLease, PoolSpec
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, NodeLease, PoolSpec
+from infctl.store.records.intents import Disruption, Disruptions, DrainProgress, Intent, IntentStatus
 from infctl_daemon.node.intents.disruption_budget import DisruptionBudget, remove_ended_permits
 from tests.support.store.memory_store import MemoryStore
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 from infctl.domain.errors import StoreUnavailable
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import StreamRecord
+from infctl.store.records.cluster import StreamRecord
 from infctl_daemon.node.intents import drain_outcome
 
 

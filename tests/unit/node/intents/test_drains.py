@@ -11,7 +11,7 @@ import structlog
 from infctl.domain.group.machine import Group, Phase
 from infctl.domain.operations.drain import DrainSchedule, Result, Stage
 from infctl.store.keys import Keys
-from infctl.store.records import RankPart
+from infctl.store.records.cluster import RankPart
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.counters import NodeCounters
 from infctl_daemon.node.intents.disruption_budget import DisruptionBudget

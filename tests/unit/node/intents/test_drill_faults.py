@@ -19,9 +19,9 @@ from infctl.domain.gpu.status import GpuView, views
 from infctl.domain.gpu.types import GpuState
 from infctl.domain.operations.intents import IntentKind, State
 from infctl.store.codec import decode, encode
-from infctl.store.gpu_records import DrillPolicy, Policy
-from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
+from infctl.store.records.gpus import DrillPolicy, Policy
+from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from infctl_daemon.gpu.nvml.simulated import sample_of
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot

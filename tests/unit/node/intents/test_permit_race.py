@@ -1,8 +1,8 @@
 """Releasing a disruption permit does not erase one that another node takes at the same time."""
 
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Disruption, Disruptions
 from infctl.store.keys import Keys
+from infctl.store.records.intents import Disruption, Disruptions
 from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from tests.support.store.racing_store import RacingStore
 

@@ -5,9 +5,9 @@ import structlog
 
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Disruption, Disruptions, Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.intents import Disruption, Disruptions, Hold, Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.assignments import Assignments
 from infctl_daemon.node.cluster.leases import RotatingLease

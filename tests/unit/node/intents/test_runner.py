@@ -12,9 +12,9 @@ from infctl.client.ops.intents import WrittenIntent, follow
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Delete, TxnResult
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, Host, NodeSpec
+from infctl.store.records.cluster import GroupSpec, Host, NodeSpec
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.leases import RotatingLease
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot

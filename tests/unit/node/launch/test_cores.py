@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from infctl.domain.engine.cores import AUTO, BIND
-from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec, RoleSpec
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.launch.prepare import core_binding
 

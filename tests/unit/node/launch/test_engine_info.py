@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from infctl.domain.errors import NotReady
-from infctl.store.records import GroupSpec
+from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.client import Parsers
 from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.node.launch import engine_info as module

@@ -6,7 +6,7 @@ import pytest
 
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, NodeLease, PoolSpec
+from infctl.store.records.cluster import GroupSpec, NodeLease, PoolSpec
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot

@@ -9,9 +9,9 @@ import pytest
 
 from infctl.domain.group import events as ev
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Hold
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, GroupSpec, NodeLease
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, NodeLease
+from infctl.store.records.intents import Hold
 from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot

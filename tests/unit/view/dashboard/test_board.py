@@ -9,10 +9,8 @@ from typing import Any
 import pytest
 
 from infctl.store.codec import encode
-from infctl.store.gateway_records import GatewayRecord, LaunchLoad
-from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.keys import Keys
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     EndpointRecord,
     EventRecord,
     Generation,
@@ -23,6 +21,8 @@ from infctl.store.records import (
     PoolSpec,
     StreamRecord,
 )
+from infctl.store.records.gateways import GatewayRecord, LaunchLoad
+from infctl.store.records.gpus import FindingRecord, GpuRecord
 from infctl.view.dashboard.alerts import alerts
 from infctl.view.dashboard.board import Board
 from infctl.view.dashboard.columns import GPUS, STREAMS

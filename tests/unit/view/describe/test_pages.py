@@ -14,8 +14,7 @@ from infctl.domain.group.machine import Phase as GroupPhase
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import TERMINAL as TERMINAL_PHASES
 from infctl.domain.request.machine import Phase as RequestPhase
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.records import (
+from infctl.store.records.cluster import (
     Condition,
     EndpointRecord,
     EventRecord,
@@ -34,6 +33,7 @@ from infctl.store.records import (
     Suspicion,
     Voice,
 )
+from infctl.store.records.gateways import GatewayRecord
 from infctl.view.describe import context as look
 from infctl.view.describe import group, stream
 from infctl.view.describe.context import MAX_EVENTS, PageContext, count

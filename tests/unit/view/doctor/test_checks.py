@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from infctl.adapters.etcd_binary import QUOTA_BYTES
 from infctl.ports.store import StoreStatus
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Hold, Intent
-from infctl.store.records import Drain, EndpointRecord, Generation, GroupSpec, NodeLease, PoolSpec, StreamRecord
+from infctl.store.records.cluster import Drain, EndpointRecord, Generation, GroupSpec, NodeLease, PoolSpec, StreamRecord
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Hold, Intent
 from infctl.store.stamp import text_of
 from infctl.view.doctor.cluster_report import Check, worst
 from infctl.view.doctor.state_checks import (

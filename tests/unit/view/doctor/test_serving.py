@@ -5,10 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
-from infctl.store.gateway_records import GatewayRecord
-from infctl.store.intent_records import Hold, Intent, IntentStatus
-from infctl.store.records import EndpointRecord, GroupSpec, GroupStatus, NodeLease, NodeStatus, PoolSpec, RoleSpec
+from infctl.store.records.cluster import (
+    EndpointRecord,
+    GroupSpec,
+    GroupStatus,
+    NodeLease,
+    NodeStatus,
+    PoolSpec,
+    RoleSpec,
+)
+from infctl.store.records.controller import Leader, PoolStatus, RoleStatus
+from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.intents import Hold, Intent, IntentStatus
 from infctl.view.doctor.component_checks import check_operations
 from infctl.view.doctor.serving_checks import check_serving
 from infctl.view.state.snapshot import Snapshot

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from infctl.store.codec import Record, encode
-from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
-from infctl.store.gateway_records import LaunchLoad
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.intent_records import Hold
-from infctl.store.records import Host, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
+from infctl.store.records.cluster import Host, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
+from infctl.store.records.controller import Leader, PoolStatus, RoleStatus
+from infctl.store.records.gateways import LaunchLoad
+from infctl.store.records.gpus import GpuRecord
+from infctl.store.records.intents import Hold
 from infctl.store.spec_hash import launch_hash
 from infctl.view.documents.build import documents
 from infctl.view.documents.changes import Change, ChangeType, DocumentTracker

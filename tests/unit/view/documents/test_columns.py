@@ -14,7 +14,7 @@ from infctl.cli import io
 from infctl.cli.output.table import print_table
 from infctl.client.state.read import combine_not_found, pick
 from infctl.domain.errors import NotFound
-from infctl.store.records import GroupSpec, GroupStatus
+from infctl.store.records.cluster import GroupSpec, GroupStatus
 from infctl.view.documents.build import Doc, as_list, documents
 from infctl.view.documents.columns import COLUMNS, Column, rows
 from infctl.view.humanize import age, clock, duration, reason_and_message, short, size

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from infctl.store.gpu_records import FindingRecord, GpuRecord
-from infctl.store.intent_records import Intent
-from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, NodeSpec, Suspicion
+from infctl.store.records.cluster import EndpointRecord, EventRecord, FaultNotice, NodeSpec, Suspicion
+from infctl.store.records.gpus import FindingRecord, GpuRecord
+from infctl.store.records.intents import Intent
 from infctl.view.describe.context import PageContext
 from infctl.view.explain import pages
 from infctl.view.explain.explanation import Explanation

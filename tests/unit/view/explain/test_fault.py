@@ -8,7 +8,7 @@ from typing import Any
 from infctl.domain.operations.slo import FaultImpact
 from infctl.store.fault_impact import event_of
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice
+from infctl.store.records.cluster import EventRecord, FaultNotice
 from infctl.view.describe.context import PageContext
 from infctl.view.explain.fault import fault, is_known, related
 from infctl.view.state.snapshot import Snapshot

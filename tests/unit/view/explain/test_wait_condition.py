@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from infctl.domain.errors import UsageError
-from infctl.store.intent_records import Hold
-from infctl.store.records import Condition, FaultNotice, Generation, GroupStatus, NodeSpec, Suspicion
+from infctl.store.records.cluster import Condition, FaultNotice, Generation, GroupStatus, NodeSpec, Suspicion
+from infctl.store.records.intents import Hold
 from infctl.view.explain.endpoint import signals
 from infctl.view.explain.wait_condition import WaitCondition, evaluate, exists, parse
 from infctl.view.kinds import Kind

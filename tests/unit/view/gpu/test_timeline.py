@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from infctl.store.gpu_records import GpuRecord
-from infctl.store.records import EventRecord, NodeStatus
+from infctl.store.records.cluster import EventRecord, NodeStatus
+from infctl.store.records.gpus import GpuRecord
 from infctl.view.gpu.timeline import timeline
 from infctl.view.state.gpus import find_gpu
 from infctl.view.state.snapshot import Snapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from infctl.domain.errors import UsageError
-from infctl.store.records import NodeStatus
+from infctl.store.records.cluster import NodeStatus
 from infctl.view.state.labels import labels_of, nodes_with
 from infctl.view.state.snapshot import Snapshot
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RoleStatus
-from infctl.store.intent_records import Hold
-from infctl.store.kv_store import KvStore
-from infctl.store.records import Drain, Restart, RoleSpec
+from infctl.store.records.cluster import Drain, Restart, RoleSpec
+from infctl.store.records.controller import ControllerPause, Leader, PoolStatus, RoleStatus
+from infctl.store.records.intents import Hold
+from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.dashboard.alerts import alerts
 from infctl.view.dashboard.intents import intent_lines

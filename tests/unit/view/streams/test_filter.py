@@ -10,8 +10,8 @@ import pytest
 from infctl.client.diagnose.replay import compare
 from infctl.client.query.streams import TextCursor
 from infctl.domain.errors import UsageError
-from infctl.store.gateway_records import GatewayRecord, LaunchLoad
-from infctl.store.records import EndpointRecord, GroupSpec, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, StreamRecord
+from infctl.store.records.gateways import GatewayRecord, LaunchLoad
 from infctl.view.documents.build import documents
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot

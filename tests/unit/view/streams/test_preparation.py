@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from infctl.store.preparation_record import PreparationRecord
+from infctl.store.records.preparation import PreparationRecord
 from infctl.view.dashboard.columns import STREAMS
 from infctl.view.dashboard.live_values import LiveValues
 from infctl.view.dashboard.row import StreamRow

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from infctl.store.gateway_records import LaunchLoad
-from infctl.store.gpu_records import GpuRecord
+from infctl.store.records.gateways import LaunchLoad
+from infctl.store.records.gpus import GpuRecord
 from infctl.view.gpu.sample import LiveGpu, LiveGpus
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.top.columns import COLUMNS

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.parsing.tool_formats import LINEAR
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.protocols.chat.request import GRAMMARS, ChatRequest, has_grammar
 from infctl_daemon.gateway.protocols.refused_fields import split_guarded
 from infctl_daemon.gateway.request.generation import RequestBatch

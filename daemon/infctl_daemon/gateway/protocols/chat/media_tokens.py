@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import engine_message
 from infctl_daemon.gateway.request.images import Media
 from infctl_daemon.gateway.request.vision import MediaInput

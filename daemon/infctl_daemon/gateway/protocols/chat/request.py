@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from infctl.domain.parsing.output import ParserOptions
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.history import check_messages, tools_in
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields

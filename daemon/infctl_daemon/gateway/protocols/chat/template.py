@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from infctl.domain.request.events import ErrorType
-from infctl.store.records import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, engine_message, invalid
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch, render_request
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch

@@ -1,4 +1,4 @@
-"""Records of the controller and of the operator's commands to it. Conventions as in `records`."""
+"""Records of the controller and of the operator's commands to it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import msgspec
 
 from infctl.domain.operations.planner.spec import HostFailure, Move, Sleep
 from infctl.store.codec import Record
-from infctl.store.kv_store import KvStore
-from infctl.store.records import RoleSpec
+from infctl.store.records.cluster import RoleSpec
+from infctl.store.records.kv_store import KvStore
 
 CONTROLLER = "controller"  # the actor of its intents and events
 

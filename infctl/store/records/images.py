@@ -1,4 +1,4 @@
-"""Records about engines' container images (ADR 24). Conventions as in `records`."""
+"""Records about engines' container images (ADR 24)."""
 
 from __future__ import annotations
 

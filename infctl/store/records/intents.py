@@ -1,4 +1,4 @@
-"""Records of operator intents, their statuses, group holds and disruptions. Conventions as in `records`."""
+"""Records of operator intents, their statuses, group holds and disruptions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The records of the tool ledger, and how to read them. Conventions as in `records`."""
+"""The records of the tool ledger, and how to read them."""
 
 from __future__ import annotations
 

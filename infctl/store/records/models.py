@@ -1,4 +1,4 @@
-"""Records about the weights that nodes hold (ADR 34). Conventions as in `records`."""
+"""Records about the weights that nodes hold (ADR 34)."""
 
 from __future__ import annotations
 

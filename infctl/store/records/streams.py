@@ -1,6 +1,6 @@
 """The records that let another gateway continue a stream: its prompt, committed tokens and idempotency key.
 
-All share the lease of the stream's record. Conventions as in `records`.
+All share the lease of the stream's record.
 """
 
 from __future__ import annotations

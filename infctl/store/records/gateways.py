@@ -1,4 +1,4 @@
-"""What a gateway reports about itself and its load. The conventions of `records` apply."""
+"""What a gateway reports about itself and its load."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from infctl.domain.operations.planner.cluster import ModelUse
 from infctl.domain.request.poison import PoisonCounts
 from infctl.store.codec import Record
-from infctl.store.key_usage import KeyUsage
+from infctl.store.records.key_usage import KeyUsage
 
 KV_FEED_LOST = "kv-feed-lost"
 

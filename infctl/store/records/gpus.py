@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from infctl.store.codec import Record
-from infctl.store.slo_records import SloPolicy
+from infctl.store.records.slo import SloPolicy
 
 
 class FindingRecord(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):

@@ -1,8 +1,4 @@
-"""The records stored under the keys in `keys`. Fields are snake_case; times are RFC 3339 UTC.
-
-Durations are seconds unless the name ends in `_ms`. Adding a field with a default is compatible; any other change
-increments `v`.
-"""
+"""The records of nodes, pools, groups, launches, endpoints, streams and events."""
 
 from __future__ import annotations
 
@@ -13,13 +9,13 @@ import msgspec
 from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy, may_sleep
 from infctl.store.codec import Record
-from infctl.store.gpu_records import FindingRecord, GpuRecord
-from infctl.store.image_records import ImageSpec, PullStatus
-from infctl.store.kv_store import KvStore
-from infctl.store.model_records import ModelReport
-from infctl.store.preparation_record import PreparationRecord
-from infctl.store.routing_choice import RoutingChoice
-from infctl.store.transfer_record import TransferRecord
+from infctl.store.records.gpus import FindingRecord, GpuRecord
+from infctl.store.records.images import ImageSpec, PullStatus
+from infctl.store.records.kv_store import KvStore
+from infctl.store.records.models import ModelReport
+from infctl.store.records.preparation import PreparationRecord
+from infctl.store.records.routing_choice import RoutingChoice
+from infctl.store.records.transfer import TransferRecord
 
 
 class NodeLease(Record, frozen=True, kw_only=True):
