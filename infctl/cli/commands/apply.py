@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, DryRun, Reason, Yes
+from infctl.cli.runner import run_async
+from infctl.cli.spec_files import note_rollout, read_specs
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.client.ops.apply import ApplyResult
+from infctl.client.connect import open_cluster
+from infctl.client.ops.apply import ApplyResult, apply_specs
+from infctl.client.ops.diff import TakesEffect
 
 HELP = """Create or update pools, groups and the policy from YAML files.
 
@@ -42,19 +45,10 @@ def apply(
     reason: Reason = "",
     yes: Yes = False,
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.runner import run_async
-
     run_async(_apply(files, dry_run, ConfirmFlags(reason, yes), cluster_flags))
 
 
 async def _apply(files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.spec_files import note_rollout, read_specs
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.apply import apply_specs
-
     specs = read_specs(files)
     cluster_target = cluster_flags.resolve()
     if not dry_run:
@@ -69,8 +63,6 @@ async def _apply(files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, c
 
 def format_changes(applied: ApplyResult) -> str:
     """List the changed fields, grouped by when they take effect."""
-    from infctl.client.ops.diff import TakesEffect
-
     if applied.unreadable:
         return f" (replaces an unreadable record: {applied.unreadable})"
     labels = {

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, DryRun, TableFormat, Yes, check_output
+from infctl.cli.output.records import print_document
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.ops import cluster_keys, identities
+from infctl.client.ops.auth_certs import parse_holders, write_certificates
+from infctl.client.ops.auth_init import init_access, parse_user_roles
+from infctl.config.security.api_keys_edit import add_entry, new_key
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.connect import ClusterTarget
-    from infctl.store.roles import Role
+from infctl.store.roles import Role
 
 HELP = "Manage certificates, etcd roles and gateway API keys."
 
@@ -114,11 +121,6 @@ def certs(
     days: Annotated[int, typer.Option("--days", metavar="N", min=1, max=3650, help="Lifetime in days.")] = 365,
     renew: Annotated[bool, typer.Option("--renew", help="Also reissue certificates that are current.")] = False,
 ) -> None:
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.client.ops.auth_certs import parse_holders, write_certificates
-
     holders = parse_holders(etcds or [], daemons or [], gateways or [], users or [])
     for line in write_certificates(Path(folder).expanduser(), holders, days, renew=renew):
         io.out(line)
@@ -132,10 +134,6 @@ def init(
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-    from infctl.cli.runner import run_async
-    from infctl.client.ops.auth_init import parse_user_roles
-
     roles = parse_user_roles(users or [])
     cluster_target = cluster_flags.resolve()
     if not dry_run:
@@ -151,9 +149,6 @@ def init(
 
 
 async def _init(cluster_target: ClusterTarget, users: dict[str, Role], dry_run: bool) -> None:
-    from infctl.cli import io
-    from infctl.client.ops.auth_init import init_access
-
     changed = False
     async for message in init_access(cluster_target, users, dry_run=dry_run):
         changed = True
@@ -175,12 +170,6 @@ def new(
         list[str] | None, typer.Option("--set", metavar="FIELD=VALUE", help="A limit of the key. Repeatable.")
     ] = None,
 ) -> None:
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.config.security.api_keys_edit import add_entry, new_key
-
     if in_cluster and keys_file:
         raise UsageError("pass either --in-cluster or --keys-file")
     generated = new_key(principal, operator=operator, expires=expires, settings=settings or ())
@@ -194,20 +183,12 @@ def new(
 
 
 async def _store_key(cluster_target: ClusterTarget, entry: dict[str, Any]) -> None:
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops import cluster_keys, identities
-
     async with open_cluster(cluster_target) as (store, keys):
         await identities.require_controls(store, keys)
         await cluster_keys.store_key(store, keys, entry)
 
 
 def ls(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
-    from infctl.cli.output.records import print_document
-    from infctl.cli.runner import run_async
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops import cluster_keys
-
     async def read() -> list[dict[str, Any]]:
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
             return await cluster_keys.list_entries(store, keys.api_keys)
@@ -222,11 +203,6 @@ def ls(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
 def revoke(
     cluster_flags: ClusterFlags, key_id: Annotated[str, typer.Argument(metavar="ID", show_default=False)]
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops import cluster_keys
-
     async def delete() -> None:
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
             await cluster_keys.revoke(store, keys, "key", key_id)

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import asyncio
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes
+from infctl.cli.progress import parse_target, print_progress
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.client.connect import open_cluster
+from infctl.client.ops.intents import find_unresponsive
+from infctl.client.query.wait import wait_for
+from infctl.view.explain.wait_condition import READY, WaitCondition
+from infctl.view.kinds import Kind
 
 HELP = """Fence a group's current launch, even if its node daemon is down.
 
@@ -42,10 +49,6 @@ def bump(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import parse_target
-    from infctl.cli.runner import run_async
-
     group = parse_target(target, "group").partition("/")[2]
     run_async(_bump(group, fence_only, ConfirmFlags(reason, yes, confirm), wait, cluster_flags))
 
@@ -53,17 +56,7 @@ def bump(
 async def _bump(
     group: str, fence_only: bool, confirm_flags: ConfirmFlags, wait: bool, cluster_flags: ClusterFlags
 ) -> None:
-    import asyncio
-
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.progress import print_progress
-    from infctl.client.connect import open_cluster
     from infctl.client.ops.bump import bump, read_launch
-    from infctl.client.ops.intents import find_unresponsive
-    from infctl.client.query.wait import wait_for
-    from infctl.view.explain.wait_condition import READY, WaitCondition
-    from infctl.view.kinds import Kind
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes, check_output
+from infctl.cli.runner import run_async
+from infctl.cli.stream_batch import add_addresses, confirmation_word, find_streams, run_batch, show_plan
 from infctl.cli.stream_options import (
     ClientFilter,
     ContractFilter,
@@ -21,10 +25,13 @@ from infctl.cli.stream_options import (
     check_max_concurrent,
 )
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.view.streams.filter import StreamFilter
+from infctl.client.connect import open_cluster
+from infctl.client.ops.stream_batch import BatchRequest
+from infctl.client.state.read import read_prefixes
+from infctl.domain.operations.bulk import Fate, Outcome
+from infctl.domain.operations.intents import IntentKind
+from infctl.domain.request.phases import TERMINAL
+from infctl.view.streams.filter import StreamFilter
 
 HELP = """Cancel running streams, selected by ID, group, node or filter.
 
@@ -63,10 +70,6 @@ def cancel(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.runner import run_async
-    from infctl.cli.stream_batch import add_addresses
-
     stream_filter = add_addresses(
         addresses or [], build_stream_filter(group, node, state, contract, client, older, younger)
     )
@@ -85,16 +88,6 @@ async def _cancel(
     confirm_flags: ConfirmFlags,
     cluster_flags: ClusterFlags,
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.stream_batch import confirmation_word, find_streams, run_batch, show_plan
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.stream_batch import BatchRequest
-    from infctl.client.state.read import read_prefixes
-    from infctl.domain.operations.bulk import Fate, Outcome
-    from infctl.domain.operations.intents import IntentKind
-    from infctl.domain.request.phases import TERMINAL
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         streams = find_streams(await read_prefixes(store, keys, ("nodes", "groups", "streams")), stream_filter)

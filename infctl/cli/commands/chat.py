@@ -5,17 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from infctl.cli import io
 from infctl.cli.options import ClusterFlags
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.query.chat import find_model, trust_cluster
 from infctl.domain.errors import InfctlError
-
-if TYPE_CHECKING:
-    from infctl.sdk import Client
+from infctl.sdk import Client, GatewayError, Unauthorized
 
 HELP = """Chat with a pool through a gateway, and see when a stream migrates.
 
@@ -42,10 +42,6 @@ def chat(
         int | None, typer.Option("--max-tokens", metavar="N", min=1, help="Longest answer, in tokens.")
     ] = None,
 ) -> None:
-    from infctl.cli.runner import run_async
-    from infctl.client.query.chat import find_model, trust_cluster
-    from infctl.sdk import Client, GatewayError, Unauthorized
-
     cluster_target = cluster_flags.resolve()
     model, urls = run_async(find_model(cluster_target, model))
     messages = [{"role": "system", "content": system}] if system else []

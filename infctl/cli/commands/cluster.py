@@ -20,6 +20,9 @@ from infctl.cli.runner import run_async
 from infctl.cli.token_input import TokenArgument, TokenFile, read_token
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import ClusterTarget
+from infctl.client.diagnose.cluster_status import read_status
+from infctl.client.hosts import setup, snapshots
+from infctl.client.hosts.agent import Agent
 from infctl.client.hosts.state import (
     CLIENT_PORT,
     FOLDER,
@@ -28,6 +31,7 @@ from infctl.client.hosts.state import (
     require_state,
 )
 from infctl.client.hosts.tokens import parse_token
+from infctl.client.ops.auth_certs import parse_address
 from infctl.config.host_address import host_address, in_url
 from infctl.domain.errors import ConfigError, StoreUnavailable, UsageError
 from infctl.domain.ids import check_name
@@ -160,9 +164,6 @@ def init(
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
-    from infctl.client.hosts import setup
-    from infctl.client.ops.auth_certs import parse_address
-
     settings = ClusterInfo(
         name=check_name(cluster, "--cluster"),
         controls=[],
@@ -188,16 +189,12 @@ def join(
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
-    from infctl.client.hosts import setup
-
     parsed = parse_token(read_token(token, token_file))
     options = setup.HostOptions(name or parsed.name, _check_address(address), dry_run, force, print_progress)
     _change_host(lambda: setup.join(options, parsed))
 
 
 def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
-    from infctl.client.diagnose.cluster_status import read_status
-
     check_output(output, "table", "json", "yaml")
     document = run_async(read_status(cluster_flags.resolve()))
     if output == "table" and document["quorum"]:
@@ -211,8 +208,6 @@ def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
 
 
 def snapshot() -> None:
-    from infctl.client.hosts import snapshots
-
     io.out(str(_change_host(lambda: snapshots.take(require_state(control=True), "manual"))))
 
 
@@ -221,8 +216,6 @@ def restore(
     confirm: Confirm = "",
     force: Force = False,
 ) -> None:
-    from infctl.client.hosts import snapshots
-
     if file == "":
         raise UsageError("FILE is empty", hint="name a snapshot, or leave it out to use this host's own data")
     source = file or "this host's own"
@@ -238,8 +231,6 @@ def leave(
         bool, typer.Option("--force", help="Leave even if the cluster still counts on this host.")
     ] = False,
 ) -> None:
-    from infctl.client.hosts import setup
-
     state = require_state()
     if not force:
         run_async(setup.check_removed(state))
@@ -250,6 +241,4 @@ def leave(
 
 
 def agent() -> None:
-    from infctl.client.hosts.agent import Agent
-
     run_async(Agent(io.err).run())

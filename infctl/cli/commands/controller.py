@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
+import msgspec
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Reason, TextFormat, Yes, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
-
-if TYPE_CHECKING:
-    from infctl.ports.store import Store
-    from infctl.store.keys import Keys
-    from infctl.view.reports.controller import ControllerView
+from infctl.client.connect import open_cluster
+from infctl.client.ops.controller import set_paused
+from infctl.client.state.read import read_prefixes
+from infctl.ports.store import Store
+from infctl.store.keys import Keys
+from infctl.view.reports.controller import ControllerView, controller_view, lines
 
 HELP = """Show, pause or resume the controller, which places, replaces, scales and rolls out the groups of pools with a
 template. The node daemons elect one of themselves to run it. Serving never depends on it.
@@ -61,8 +68,6 @@ def command() -> Any:
 
 def status(cluster_flags: ClusterFlags, output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
-    from infctl.cli.runner import run_async
-    from infctl.client.connect import open_cluster
 
     async def run() -> ControllerView:
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
@@ -75,12 +80,6 @@ def status(cluster_flags: ClusterFlags, output: TextFormat = "text") -> None:
 def _build_switch(*, paused: bool) -> Callable[..., None]:
     def switch(cluster_flags: ClusterFlags, reason: Reason = "", yes: Yes = False, output: TextFormat = "text") -> None:
         check_output(output, "text", "json", "yaml")
-        from infctl.cli import io
-        from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-        from infctl.cli.runner import run_async
-        from infctl.client.connect import open_cluster
-        from infctl.client.ops.controller import set_paused
-
         cluster_target = cluster_flags.resolve()
         question = f"{'Pause' if paused else 'Resume'} the controller?"
         confirmed_reason = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), cluster_target)
@@ -101,15 +100,6 @@ def _build_switch(*, paused: bool) -> Callable[..., None]:
 
 
 async def _show(store: Store, keys: Keys, output: str) -> ControllerView:
-    from datetime import datetime
-
-    import msgspec
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.client.state.read import read_prefixes
-    from infctl.view.reports.controller import controller_view, lines
-
     view = controller_view(await read_prefixes(store, keys, ("nodes", "pools")))
     if output == "text":
         for line in lines(view, datetime.now().astimezone()):

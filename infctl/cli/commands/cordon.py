@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, confirm_change
+from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets, targets_of
 from infctl.cli.options import ClusterFlags, Labels, Reason, Yes
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.client.connect import open_cluster
+from infctl.client.ops.intents import set_cordon
 
 HELP = """Block new launches on a node. Running groups continue, and still restart after a fault.
 
@@ -36,20 +39,10 @@ def cordon(
     reason: Reason = "",
     yes: Yes = False,
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.multi_target import targets_of
-    from infctl.cli.runner import run_async
-
     run_async(_cordon(targets_of(nodes or [], "node"), labels, ConfirmFlags(reason, yes), cluster_flags))
 
 
 async def _cordon(nodes: list[str], labels: str, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import confirm_change
-    from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.intents import set_cordon
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         nodes = await select_targets(store, keys, nodes, labels)

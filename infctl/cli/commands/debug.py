@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.diagnose.incidents import write_atomically
+from infctl.client.diagnose.support_bundle import collect, write
+from infctl.domain.errors import InfctlError
+from infctl.view.humanize import size
 
 HELP = "Collect diagnostics for a bug report."
 
@@ -37,21 +45,10 @@ def bundle(
         typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory."),
     ] = "",
 ) -> None:
-    from infctl.cli.runner import run_async
-
     run_async(_bundle(file, cluster_flags))
 
 
 async def _bundle(file: str, cluster_flags: ClusterFlags) -> None:
-    from datetime import UTC, datetime
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.client.diagnose.incidents import write_atomically
-    from infctl.client.diagnose.support_bundle import collect, write
-    from infctl.domain.errors import InfctlError
-    from infctl.view.humanize import size
-
     cluster_target = cluster_flags.resolve()
     files = await collect(cluster_target)
     folder = f"infctl-{cluster_target.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"

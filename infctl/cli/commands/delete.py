@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes
+from infctl.cli.progress import parse_target
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.client.connect import open_cluster
+from infctl.client.ops import identities
 
 HELP = """Delete a group, pool, node, user or verdict. Confirm by typing its name or passing --confirm.
 
@@ -43,20 +46,12 @@ def delete(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import parse_target
-    from infctl.cli.runner import run_async
-
     address = parse_target(target, "group", "pool", "node", "user", "verdict")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
     run_async(_delete(address, force, confirm_flags, cluster_flags))
 
 
 async def _delete(target: str, force: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops import identities
     from infctl.client.ops.delete import check, delete, delete_verdict, find_verdict, read_object
 
     cluster_target = cluster_flags.resolve()

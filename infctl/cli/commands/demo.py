@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.commands.dev import Engine, Model, parse_engine, parse_model
+from infctl.cli.output.data import print_json
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.demo.driver import Demo, Options
+from infctl.client.demo.fault import Fault
+from infctl.client.demo.report import DemoOutcome
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.demo.report import DemoOutcome
 
 HELP = """Kill a rank mid-stream and watch the stream recover.
 
@@ -45,11 +48,6 @@ def demo(
     as_json: Annotated[bool, typer.Option("--json", help="Print only a JSON report.")] = False,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the directory with logs and data.")] = False,
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.demo.driver import Demo, Options
-    from infctl.client.demo.fault import Fault
-
     try:
         chosen_fault = Fault(fault)
     except ValueError:
@@ -74,8 +72,6 @@ def demo(
 
     outcome = run_async(run_demo())
     if as_json:
-        from infctl.cli.output.data import print_json
-
         print_json(outcome.report.to_dict())
         for problem in outcome.problems:
             io.err(f"problem: {problem}")
@@ -87,8 +83,6 @@ def demo(
 
 def show(outcome: DemoOutcome) -> None:
     """Print the timeline and the verdict."""
-    from infctl.cli import io
-
     report = outcome.report
     if outcome.timeline:
         io.out("\ntimeline (relative to the fault)")

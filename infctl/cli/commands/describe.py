@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_objects
 from infctl.cli.options import ClusterFlags
+from infctl.cli.output.page import print_page
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.query.describe import describe as describe_objects
 from infctl.view.kinds import Kind
 
 HELP = """Show an object's state and its cause, related objects, recent events and suggested next steps.
@@ -33,19 +39,10 @@ def describe(
     addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME... | KIND [NAME...]", show_default=False)],
 ) -> None:
     kinds = parse_objects(addresses)
-    from infctl.cli.runner import run_async
-
     run_async(_describe(kinds, cluster_flags))
 
 
 async def _describe(kinds: dict[Kind, list[str]], cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.page import print_page
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.describe import describe as describe_objects
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         description = await describe_objects(store, keys, cluster_target, kinds, datetime.now().astimezone())

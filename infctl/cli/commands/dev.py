@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.local import dev
+from infctl.client.local.plan import Engine as EngineKind
+from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.local.plan import Engine as EngineKind
 
 HELP = "Run a local development cluster: etcd, one node daemon, gateways and two groups of two ranks."
 
@@ -72,8 +74,6 @@ Gpus = Annotated[
 
 def parse_engine(text: str) -> EngineKind:
     """Parse `--engine`. Raises UsageError."""
-    from infctl.client.local.plan import Engine as EngineKind
-
     try:
         return EngineKind(text)
     except ValueError:
@@ -82,8 +82,6 @@ def parse_engine(text: str) -> EngineKind:
 
 def parse_model(text: str, engine: EngineKind) -> str:
     """Return a directory's absolute path, or a Hugging Face ID unchanged. Raises UsageError."""
-    from infctl.domain.engine.hub import repo_of
-
     if not text:
         return ""
     if engine.value != "sglang":
@@ -98,10 +96,6 @@ def parse_model(text: str, engine: EngineKind) -> str:
 def up(
     engine: Engine = "sim", model: Model = "", etcd: Etcd = None, gateways: Gateways = None, gpus: Gpus = None
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.local import dev
-
     engine_kind = parse_engine(engine)
     model = parse_model(model, engine_kind)
     if etcd not in (None, 1, 3):
@@ -120,9 +114,6 @@ def up(
 
 
 def status() -> None:
-    from infctl.cli import io
-    from infctl.client.local import dev
-
     processes = dev.status()
     for process in processes:
         io.out(
@@ -133,9 +124,5 @@ def status() -> None:
 
 
 def down() -> None:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.local import dev
-
     stopped = run_async(dev.down(io.err))
     io.out(f"stopped: {', '.join(stopped)}" if stopped else "nothing was running")

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Iterable
+from typing import Annotated, Any
 
+import msgspec
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.runner import run_async
+from infctl.cli.spec_files import note_rollout, read_specs
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from infctl.client.ops.apply import ApplyResult
+from infctl.client.connect import open_cluster
+from infctl.client.ops.apply import ApplyOutcome, ApplyResult, apply_specs
+from infctl.domain.errors import PartialFailure
+from infctl.store.codec import BadRecord
+from infctl.view.models import resources as resources
 
 HELP = """Show what applying YAML files would change, without writing anything.
 
@@ -41,20 +47,12 @@ def diff(
     output: Annotated[str, typer.Option("-o", "--output", metavar="diff|json|yaml", help="Output format.")] = "diff",
 ) -> None:
     check_output(output, "diff", "json", "yaml")
-    from infctl.cli.runner import run_async
-
     if run_async(_diff(files, output, cluster_flags)):
         raise typer.Exit(1)
 
 
 async def _diff(files: list[str], output: str, cluster_flags: ClusterFlags) -> bool:
     """Print the diff and return whether anything would change."""
-    from infctl.cli.spec_files import note_rollout, read_specs
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.apply import ApplyOutcome, apply_specs
-    from infctl.domain.errors import PartialFailure
-    from infctl.store.codec import BadRecord
-
     specs = read_specs(files)
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         results = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
@@ -69,15 +67,11 @@ async def _diff(files: list[str], output: str, cluster_flags: ClusterFlags) -> b
         for applied in results:
             note_rollout(applied, done=False)
     else:
-        from infctl.cli.output.data import print_json, print_yaml
-
         (print_json if output == "json" else print_yaml)(document(results))
     return any(applied.outcome is not ApplyOutcome.UNCHANGED for applied in results)
 
 
 def print_diff(lines: Iterable[str]) -> None:
-    from infctl.cli import io
-
     for line in lines:
         bold = line.startswith(("--- ", "+++ "))
         style = "bold" if bold else _STYLES.get(line[:1], "")
@@ -86,10 +80,6 @@ def print_diff(lines: Iterable[str]) -> None:
 
 
 def document(results: list[ApplyResult]) -> dict[str, Any]:
-    import msgspec
-
-    from infctl.view.models import resources as resources
-
     items = [
         resources.DiffView(
             api_version=resources.API_VERSION,

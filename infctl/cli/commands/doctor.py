@@ -6,8 +6,15 @@ from typing import Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags, TableFormat, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.table import print_cells
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.diagnose.cluster_doctor import examine_cluster
+from infctl.view.doctor.cluster_report import HEADS, document, ordered, summary, worst
+from infctl.view.wrap import hang
 
 HELP = """Diagnose cluster problems and suggest fixes. Changes nothing.
 
@@ -28,18 +35,10 @@ def command() -> Any:
 
 def doctor(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
     check_output(output, "table", "json", "yaml")
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.diagnose.cluster_doctor import examine_cluster
-    from infctl.view.doctor.cluster_report import HEADS, document, ordered, summary, worst
-
     cluster_target = cluster_flags.resolve()
     diagnosis = run_async(examine_cluster(cluster_target))
     checks = diagnosis.checks
     if output == "table":
-        from infctl.cli.output.table import print_cells
-        from infctl.view.wrap import hang
-
         ordered_checks = ordered(checks)
         print_cells(HEADS, [(c.answer.upper(), c.check, c.message) for c in ordered_checks], headers=True, flex=True)
         if hints := dict.fromkeys(f"{c.check}: {c.hint}" for c in ordered_checks if c.hint):
@@ -49,8 +48,6 @@ def doctor(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
                     io.out(line)
         io.out(f"\n{io.printable(summary(cluster_target.cluster, checks))}")
     else:
-        from infctl.cli.output.data import print_json, print_yaml
-
         (print_json if output == "json" else print_yaml)(document(cluster_target.cluster, checks))
     if worst(checks) == "bad":
         raise typer.Exit(1 if diagnosis.is_reachable else 3)

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Awaitable
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.multi_target import confirmation_word, run_concurrently, run_each, select_targets, targets_of
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, Labels, Reason, Yes
+from infctl.cli.progress import parse_duration, show_gateway_plan, show_plan, watch_intent
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.client.ops.intents import WrittenIntent
-    from infctl.ports.store import Store
-    from infctl.store.keys import Keys
+from infctl.client.connect import open_cluster
+from infctl.client.ops.drain_plan import make_plan
+from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
+from infctl.client.ops.intents import WrittenIntent, find_open, write_intent
+from infctl.domain.errors import InfctlError
+from infctl.domain.model import Limits
+from infctl.domain.operations.intents import IntentKind
+from infctl.ports.store import Store
+from infctl.store.keys import Keys
 
 HELP = """Let a group, or every group with ranks on a node, finish its streams, then stop it until it is undrained.
 
@@ -63,11 +70,6 @@ def drain(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.multi_target import targets_of
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-
     targets = targets_of(addresses or [], "group", "node", "gateway")
     seconds = parse_duration(deadline) if deadline else 0.0
     if monitor:
@@ -80,20 +82,12 @@ def drain(
 
 
 async def _monitor(targets: list[str], labels: str, cluster_flags: ClusterFlags) -> None:
-    from infctl.cli.multi_target import select_targets
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.intents import find_open
-    from infctl.domain.operations.intents import IntentKind
-
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         targets = await select_targets(store, keys, targets, labels)
         await _watch(store, keys, [await find_open(store, keys, IntentKind.DRAIN, target) for target in targets])
 
 
 async def _watch(store: Store, keys: Keys, drains: list[WrittenIntent]) -> None:
-    from infctl.cli.multi_target import run_concurrently
-    from infctl.cli.progress import watch_intent
-
     def watch_drain(index: int, written: WrittenIntent) -> Awaitable[None]:
         deadline = float(written.intent.parameters.get("deadline_s", 0.0))
         return watch_intent(
@@ -114,18 +108,6 @@ async def _drain(
     wait: bool,
     dry_run: bool,
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.multi_target import confirmation_word, run_each, select_targets
-    from infctl.cli.progress import show_gateway_plan, show_plan
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.drain_plan import make_plan
-    from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
-    from infctl.client.ops.intents import write_intent
-    from infctl.domain.errors import InfctlError
-    from infctl.domain.model import Limits
-    from infctl.domain.operations.intents import IntentKind
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         targets = await select_targets(store, keys, targets, labels)

@@ -2,20 +2,43 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import secrets
+import signal
+import time
+from dataclasses import replace
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.commands.dev import Engine, parse_engine
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, NoHeaders, Reason, TableFormat, Yes, check_output
+from infctl.cli.output.data import print_json, print_lines, print_yaml
+from infctl.cli.output.table import print_cells
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
-from infctl.domain.errors import InfctlError, UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.drill.target import DrillTarget
-    from infctl.domain.drill.model import Drill
-    from infctl.domain.drill.outcome import Outcome
-    from infctl.view.drill.report import DrillReportView
+from infctl.client.drill.history import find_report, find_running_drill, hold_drill_lock, last_of_each, load_all, save
+from infctl.client.drill.inventory import read_inventory
+from infctl.client.drill.parity import ParityRun
+from infctl.client.drill.run import DrillRun
+from infctl.client.drill.target import DrillTarget, is_dev, open_dev_target, open_fresh_target, open_live_target
+from infctl.client.local.processes import send
+from infctl.config.documents.drill import find, shipped
+from infctl.domain.drill.model import Drill, for_live, for_slow_engine
+from infctl.domain.drill.model import untimed as without_times
+from infctl.domain.drill.outcome import Outcome
+from infctl.domain.drill.plan import PlanRefusal, aim, draw_faults
+from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError, UsageError
+from infctl.view.documents.build import as_document, as_list
+from infctl.view.drill.html import page
+from infctl.view.drill.junit import junit
+from infctl.view.drill.listing import as_documents
+from infctl.view.drill.report import DrillReportView
+from infctl.view.drill.report import report as build_report
+from infctl.view.drill.trend import trends
+from infctl.view.humanize import age
 
 HELP = """Inject a fault and verify the recovery guarantees.
 
@@ -96,15 +119,6 @@ def ls(
     no_headers: NoHeaders = False,
 ) -> None:
     check_output(output, "table", "json", "yaml")
-    from datetime import datetime
-
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.table import print_cells
-    from infctl.client.drill.history import load_all
-    from infctl.config.documents.drill import shipped
-    from infctl.view.drill.listing import as_documents
-    from infctl.view.humanize import age
-
     documents = as_documents(shipped().values(), load_all())
     if output != "table":
         (print_json if output == "json" else print_yaml)(documents)
@@ -145,12 +159,6 @@ def run(
         raise UsageError("name the drills to run or pass --all" + (", not both" if run_all else ""))
     if dry_run and fresh:
         raise UsageError("--dry-run needs an existing cluster and cannot be combined with --fresh")
-    from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-    from infctl.cli.runner import run_async
-    from infctl.config.documents.drill import find, shipped
-    from infctl.domain.drill.model import for_live, for_slow_engine
-    from infctl.domain.drill.model import untimed as without_times
-
     drills = list(shipped().values()) if run_all else [find(name) for name in names or ()]
     engine_kind = parse_engine(engine)
     if untimed:
@@ -159,11 +167,6 @@ def run(
         drills = [for_slow_engine(drill) for drill in drills]
 
     async def run_on_cluster() -> int:
-        from dataclasses import replace
-
-        from infctl.client.drill.history import hold_drill_lock
-        from infctl.client.drill.target import is_dev, open_dev_target, open_fresh_target, open_live_target
-
         with hold_drill_lock(", ".join(drill.name for drill in drills)):
             if fresh:
                 code = 0
@@ -204,11 +207,6 @@ def run(
 
 async def _show_targets(drills: list[Drill], target: DrillTarget, seed: int) -> None:
     """Print what each fault would hit now. Raises Conflict if a fault cannot be injected."""
-    from infctl.cli import io
-    from infctl.client.drill.inventory import read_inventory
-    from infctl.domain.drill.plan import PlanRefusal, aim, draw_faults
-    from infctl.domain.errors import Conflict
-
     inventory = await read_inventory(target)
     for drill in drills:
         for fault in draw_faults(drill, seed):
@@ -223,15 +221,6 @@ async def _show_targets(drills: list[Drill], target: DrillTarget, seed: int) -> 
 
 async def _run_drills(drills: list[Drill], target: DrillTarget, seed: int | None, as_json: bool) -> int:
     """Run the drills in turn and return the exit code."""
-    import secrets
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_lines
-    from infctl.client.drill.history import save
-    from infctl.client.drill.parity import ParityRun
-    from infctl.client.drill.run import DrillRun
-    from infctl.view.documents.build import as_document
-    from infctl.view.drill.report import report as build_report
 
     async def run_drill(drill: Drill, seed: int) -> Outcome:
         if drill.parity:
@@ -271,8 +260,6 @@ async def _run_drills(drills: list[Drill], target: DrillTarget, seed: int | None
 
 def show(drill_report: DrillReportView) -> None:
     """Print the checks and the verdict."""
-    from infctl.cli import io
-
     status = drill_report.status
     for check in status.checks:
         label = io.paint("ok  ", "green") if check.holds else io.paint("FAIL", "red")
@@ -289,8 +276,6 @@ def show(drill_report: DrillReportView) -> None:
 
 
 def _print_note(line: str) -> None:
-    from infctl.cli import io
-
     io.err(io.paint(f"· {io.printable(line)}", "dim", io.stderr()))
 
 
@@ -301,11 +286,6 @@ def report(
     ] = "text",
 ) -> None:
     check_output(output, "text", "json", "junit", "html")
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json
-    from infctl.client.drill.history import find_report, last_of_each, load_all
-    from infctl.view.documents.build import as_document, as_list
-
     all_reports = load_all()
     reports = [find_report(all_reports, name)] if name else last_of_each(all_reports)
     if output == "json":
@@ -315,12 +295,8 @@ def report(
     elif not reports:
         io.err("no drill has run on this machine yet: infctl drill run kill-rank")
     elif output == "junit":
-        from infctl.view.drill.junit import junit
-
         io.out(junit(reports), end="")
     elif output == "html":
-        from infctl.view.drill.html import page
-
         io.out(page(reports, all_reports), end="")
     elif name:
         io.out(f"{reports[0].metadata.name}: {reports[0].spec.title}")
@@ -330,9 +306,6 @@ def report(
 
 
 def _print_trends(reports: list[DrillReportView]) -> None:
-    from infctl.cli.output.table import print_cells
-    from infctl.view.drill.trend import trends
-
     rows = [
         (trend.drill, trend.last, f"{trend.passed}/{trend.runs}", trend.pause, trend.ready, trend.course)
         for trend in trends(reports)
@@ -342,14 +315,6 @@ def _print_trends(reports: list[DrillReportView]) -> None:
 
 
 def abort() -> None:
-    import signal
-    import time
-
-    from infctl.cli import io
-    from infctl.client.drill.history import find_running_drill
-    from infctl.client.local.processes import send
-    from infctl.domain.errors import DeadlineExceeded
-
     runner = find_running_drill()
     if runner is None:
         io.out("no drill is running")

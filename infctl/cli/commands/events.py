@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Callable
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_subject
+from infctl.cli.commands.get import show_kinds
 from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
+from infctl.cli.output.data import print_json, print_lines, print_yaml
+from infctl.cli.output.table import print_cells
+from infctl.cli.progress import parse_duration
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.cli.watch import watch_kinds
+from infctl.client.connect import open_cluster
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
+from infctl.store.fault_impact import KIND
+from infctl.store.stamp import now_ms, text_of
+from infctl.view.documents.build import Doc, as_document, as_list
+from infctl.view.explain.fault import related
+from infctl.view.gpu.timeline import led_to
 from infctl.view.kinds import Kind
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from infctl.view.documents.build import Doc
+from infctl.view.reports.audit import HEADS, list_actions, row
 
 HELP = """Show recent events, oldest first. Events are kept for a few minutes.
 
@@ -49,17 +61,10 @@ def events(
     if audit and (watch or fault):
         raise UsageError(f"--audit cannot be combined with {'-w' if watch else '--fault'}")
     address = parse_subject(subject) if subject else ""
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-    from infctl.store.stamp import now_ms, text_of
-
     oldest = text_of(now_ms() - parse_duration(since, "--since") * 1000.0) if since else ""
     if audit:
         run_async(_show_audit_log(address, oldest, output, no_headers, cluster_flags))
         return
-    from infctl.cli.commands.get import show_kinds
-    from infctl.cli.watch import watch_kinds
-
     fault = fault.removeprefix("fault/")
     # the chain of related events is computed once, so a watch cannot use it
     related_events = run_async(_read_related_events(fault, cluster_flags)) if fault and not watch else frozenset()
@@ -71,11 +76,6 @@ def events(
 
 async def _read_related_events(fault: str, cluster_flags: ClusterFlags) -> frozenset[str]:
     """Return the names of the events that `infctl explain` attributes to the fault."""
-    from infctl.client.connect import open_cluster
-    from infctl.client.state.read import read_prefixes
-    from infctl.view.explain.fault import related
-    from infctl.view.gpu.timeline import led_to
-
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("faults", "events"))
     return frozenset(event["metadata"]["name"] for event in led_to(snapshot, related(snapshot, fault)))
@@ -85,9 +85,6 @@ IMPACT_MAX_AGE_S = 3600.0  # seconds
 
 
 def _build_filter(address: str, fault: str, related_events: frozenset[str], oldest: str) -> Callable[[Doc], bool]:
-    from infctl.store.fault_impact import KIND
-    from infctl.store.stamp import now_ms, text_of
-
     # Fault impact summaries are kept for days, for `infctl slo`. Show old ones only when a filter asks for them.
     oldest_impact = oldest if address or fault or oldest else text_of(now_ms() - IMPACT_MAX_AGE_S * 1000.0)
 
@@ -106,16 +103,6 @@ def _build_filter(address: str, fault: str, related_events: frozenset[str], olde
 async def _show_audit_log(
     address: str, oldest: str, output: Output, no_headers: bool, cluster_flags: ClusterFlags
 ) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_lines, print_yaml
-    from infctl.cli.output.table import print_cells
-    from infctl.client.connect import open_cluster
-    from infctl.client.state.read import read_prefixes
-    from infctl.view.documents.build import as_document, as_list
-    from infctl.view.reports.audit import HEADS, list_actions, row
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("intents", "events"))

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_objects
 from infctl.cli.options import ClusterFlags, TextFormat, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.page import print_page
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.query.explain import check, explain_faults
+from infctl.client.query.explain import explain as explain_objects
 from infctl.domain.errors import UsageError
+from infctl.view.documents.build import as_document, as_list
 from infctl.view.kinds import Kind
 
 HELP = """Explain why an endpoint gets no requests, why a node starts no launches, why a stream did or did not migrate,
@@ -38,9 +47,6 @@ def explain(
     output: TextFormat = "text",
 ) -> None:
     check_output(output, "text", "json", "yaml")
-    from infctl.cli.runner import run_async
-    from infctl.client.query.explain import check
-
     faults = [word.partition("/")[2] for word in addresses if word.startswith("fault/")]
     if faults and len(faults) < len(addresses):
         raise UsageError("cannot combine a fault with other objects", hint=f"infctl explain fault/{faults[0]}")
@@ -56,16 +62,6 @@ def explain(
 async def _explain(
     objects: list[tuple[Kind, str]], faults: list[str], output: str, cluster_flags: ClusterFlags
 ) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.page import print_page
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.explain import explain as explain_objects
-    from infctl.client.query.explain import explain_faults
-    from infctl.view.documents.build import as_document, as_list
-
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         now = datetime.now().astimezone()
         explanations, revision = await (

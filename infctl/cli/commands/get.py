@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import gc
+from collections.abc import Callable
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_objects, parse_subject
 from infctl.cli.options import ClusterFlags, Format, Labels, NoHeaders, Output
+from infctl.cli.output.data import print_json, print_lines, print_names, print_yaml
+from infctl.cli.output.table import print_table
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.cli.watch import watch_kinds
+from infctl.client.connect import open_cluster
+from infctl.client.query.positions import update_positions
+from infctl.client.state.read import combine_not_found, pick, read_snapshot, unreadable_warning
 from infctl.domain.errors import UsageError
+from infctl.view.documents.build import Doc, as_list, documents
+from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from infctl.view.documents.build import Doc
+from infctl.view.state.labels import carries, labels_of
 
 HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events, verdicts, models.
 
@@ -61,17 +70,11 @@ def get(
         subject_address = parse_subject(subject)
     if labels and list(kinds) != [Kind.NODE]:
         raise UsageError("-l applies only to nodes", hint=f"infctl get nodes -l {labels}")
-    from infctl.cli.runner import run_async
-
     keep = (lambda document: document["status"]["subject"] == subject_address) if subject_address else None
     if labels:
-        from infctl.view.state.labels import carries, labels_of
-
         selector = labels_of(labels)
         keep = lambda document: carries(document["status"]["labels"], selector)  # noqa: E731
     if watch:
-        from infctl.cli.watch import watch_kinds
-
         run_async(watch_kinds(kinds, output, no_headers, keep, cluster_flags))
         return
     run_async(show_kinds(kinds, output, no_headers, keep, cluster_flags))
@@ -85,14 +88,6 @@ async def show_kinds(
     cluster_flags: ClusterFlags,
 ) -> None:
     """Print the requested objects that pass `keep`. Raises NotFound for names that do not exist."""
-    import gc
-
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.positions import update_positions
-    from infctl.client.state.read import combine_not_found, pick, read_snapshot, unreadable_warning
-    from infctl.view.documents.build import as_list, documents
-
     gc.disable()  # everything read here lives until exit, and scanning 20,000 streams is slow
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
@@ -109,18 +104,12 @@ async def show_kinds(
     if missing and not any(by_kind.values()):
         raise missing
     if output is Output.JSON or output is Output.YAML:
-        from infctl.cli.output.data import print_json, print_yaml
-
         items = [document for of_kind in by_kind.values() for document in of_kind]
         document = as_list(next(iter(kinds)) if len(kinds) == 1 else None, items, snapshot.revision)
         (print_json if output is Output.JSON else print_yaml)(document)
     elif output is Output.JSONL:
-        from infctl.cli.output.data import print_lines
-
         print_lines([document for of_kind in by_kind.values() for document in of_kind])
     elif output is Output.NAME:
-        from infctl.cli.output.data import print_names
-
         for kind, of_kind in by_kind.items():
             print_names(kind, of_kind)
     else:
@@ -135,20 +124,14 @@ async def show_kinds(
 
 def _print_tables(by_kind: dict[Kind, list[Doc]], *, headers: bool, wide: bool) -> None:
     """Print one table per kind. With several kinds, names get their kind as a prefix."""
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.table import print_table
-    from infctl.view.documents.columns import rows
-
     now = datetime.now().astimezone()
-    for index, (kind, documents) in enumerate(by_kind.items()):
-        columns, cells = rows(kind, documents, now, wide=wide)
+    for index, (kind, items) in enumerate(by_kind.items()):
+        columns, cells = rows(kind, items, now, wide=wide)
         if len(by_kind) > 1 and kind is not Kind.EVENT:
             name_column = next((i for i, column in enumerate(columns) if column.title == "NAME"), 0)
             cells = [
                 [*row[:name_column], f"{kind.value}/{document['metadata']['name']}", *row[name_column + 1 :]]
-                for document, row in zip(documents, cells, strict=True)
+                for document, row in zip(items, cells, strict=True)
             ]
         if index and headers:
             io.out()

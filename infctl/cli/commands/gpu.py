@@ -2,18 +2,35 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.commands.get import show_kinds
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output, TableFormat, Yes, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.page import print_page
+from infctl.cli.output.table import print_cells
+from infctl.cli.progress import warn_unresponsive, watch_intent
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
-from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.view.state.gpus import Gpu
-    from infctl.view.state.snapshot import Snapshot
+from infctl.client.connect import open_cluster
+from infctl.client.ops.gpus import live_sample, write_clear
+from infctl.client.ops.intents import find_unresponsive
+from infctl.client.state.read import EVERYTHING, list_warnings, read_available
+from infctl.domain.errors import InfctlError, UsageError
+from infctl.view.describe.context import PageContext
+from infctl.view.describe.gpu import describe_gpu
+from infctl.view.documents.build import as_list
+from infctl.view.gpu.sample import add_sample
+from infctl.view.gpu.timeline import timeline
+from infctl.view.humanize import clock, reason_and_message
+from infctl.view.kinds import Kind
+from infctl.view.state.gpus import Gpu, find_gpu
+from infctl.view.state.snapshot import Snapshot
 
 HELP = """Inspect the cluster's GPUs and clear their findings.
 
@@ -84,33 +101,16 @@ def ls(
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
 ) -> None:
-    from infctl.cli.commands.get import show_kinds
-    from infctl.cli.runner import run_async
-    from infctl.view.kinds import Kind
-
     node_name = node.removeprefix("node/")
     keep = (lambda document: document["status"]["node"] == node_name) if node_name else None
     run_async(show_kinds({Kind.GPU: []}, output, no_headers, keep, cluster_flags))
 
 
 def show(cluster_flags: ClusterFlags, gpu: GpuName) -> None:
-    from infctl.cli.runner import run_async
-
     run_async(_show(gpu, cluster_flags))
 
 
 async def _show(gpu_name: str, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.page import print_page
-    from infctl.client.ops.gpus import live_sample
-    from infctl.client.state.read import EVERYTHING
-    from infctl.domain.errors import InfctlError
-    from infctl.view.describe.context import PageContext
-    from infctl.view.describe.gpu import describe_gpu
-    from infctl.view.gpu.sample import add_sample
-
     cluster_target = cluster_flags.resolve()
     snapshot, gpu = await _read_gpu(gpu_name, EVERYTHING, cluster_flags)
     page = describe_gpu(PageContext(snapshot, datetime.now().astimezone()), gpu)
@@ -130,29 +130,15 @@ def events(
     no_headers: NoHeaders = False,
 ) -> None:
     check_output(output, "table", "json", "yaml")
-    from infctl.cli.runner import run_async
-
     run_async(_events(gpu, fault, output, no_headers, cluster_flags))
 
 
 async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.view.documents.build import as_list
-    from infctl.view.gpu.timeline import timeline
-    from infctl.view.humanize import clock, reason_and_message
-    from infctl.view.kinds import Kind
-
     snapshot, gpu = await _read_gpu(gpu_name, ("nodes", "events"), cluster_flags)
     gpu_events = timeline(snapshot, gpu, fault)
     if output != "table":
-        from infctl.cli.output.data import print_json, print_yaml
-
         (print_json if output == "json" else print_yaml)(as_list(Kind.EVENT, gpu_events, snapshot.revision))
         return
-    from infctl.cli.output.table import print_cells
-
     now = datetime.now().astimezone()
     rows = []
     for event in gpu_events:
@@ -177,24 +163,12 @@ def clear(
 ) -> None:
     if not reason.strip():
         raise UsageError("--reason is empty", hint="describe how the GPU was repaired")
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.runner import run_async
-
     run_async(_clear(gpu, finding, ConfirmFlags(reason, yes), wait, cluster_flags))
 
 
 async def _clear(
     gpu_name: str, finding: str, confirm_flags: ConfirmFlags, wait: bool, cluster_flags: ClusterFlags
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.progress import warn_unresponsive, watch_intent
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.gpus import write_clear
-    from infctl.client.ops.intents import find_unresponsive
-    from infctl.client.state.read import read_available
-    from infctl.view.state.gpus import find_gpu
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_available(store, keys, ("nodes",))
@@ -212,11 +186,6 @@ async def _clear(
 
 async def _read_gpu(gpu_name: str, prefixes: tuple[str, ...], cluster_flags: ClusterFlags) -> tuple[Snapshot, Gpu]:
     """Read `prefixes` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.state.read import list_warnings, read_available
-    from infctl.view.state.gpus import find_gpu
-
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         snapshot = await read_available(store, keys, prefixes)
     for warning in list_warnings(snapshot):

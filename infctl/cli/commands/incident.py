@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags, NoHeaders, TableFormat, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.page import print_page
+from infctl.cli.output.table import print_cells
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.diagnose.fault_bundle import collect_fault
+from infctl.client.diagnose.incidents import IncidentResults, fetch, fetch_all, find_incident, write_atomically
+from infctl.client.diagnose.support_bundle import write
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, PartialFailure, UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.connect import ClusterTarget
-    from infctl.client.diagnose.incidents import IncidentResults
-    from infctl.store.records.cluster import NodeLease
+from infctl.store.records.cluster import NodeLease
+from infctl.view.gpu.incidents import as_documents, describe
+from infctl.view.humanize import age, size
+from infctl.view.state.gpus import short_name
 
 HELP = """List and export the diagnostic bundles that node daemons save on a GPU fault.
 
@@ -72,21 +84,10 @@ def ls(
     cluster_flags: ClusterFlags, node: Node = "", output: TableFormat = "table", no_headers: NoHeaders = False
 ) -> None:
     check_output(output, "table", "json", "yaml")
-    from infctl.cli.runner import run_async
-
     run_async(_ls(node, output, no_headers, cluster_flags))
 
 
 async def _ls(node: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.table import print_cells
-    from infctl.view.gpu.incidents import as_documents
-    from infctl.view.humanize import age, size
-    from infctl.view.state.gpus import short_name
-
     listing, _, cluster_target = await _fetch(node, cluster_flags)
     now = datetime.now().astimezone()
     if output != "table":
@@ -111,18 +112,10 @@ async def _ls(node: str, output: str, no_headers: bool, cluster_flags: ClusterFl
 
 
 def show(cluster_flags: ClusterFlags, incident: Id, node: Node = "") -> None:
-    from infctl.cli.runner import run_async
-
     run_async(_show(incident, node, cluster_flags))
 
 
 async def _show(incident: str, node: str, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli.output.page import print_page
-    from infctl.client.diagnose.incidents import find_incident
-    from infctl.view.gpu.incidents import describe
-
     listing, _, _ = await _fetch(node, cluster_flags)
     print_page(describe(find_incident(listing, incident), datetime.now().astimezone()))
 
@@ -135,19 +128,10 @@ def export(
     ] = "",
     node: Node = "",
 ) -> None:
-    from infctl.cli.runner import run_async
-
     run_async(_export(incident, file, node, cluster_flags))
 
 
 async def _export(incident: str, file: str, node: str, cluster_flags: ClusterFlags) -> None:
-    import sys
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.client.diagnose.incidents import fetch, find_incident, write_atomically
-    from infctl.view.humanize import size
-
     if file == "-" and io.is_tty(sys.stdout):
         raise UsageError("refusing to write a tar.gz to a terminal", hint="pass -f FILE, or pipe the output")
     if incident.startswith("fault/"):
@@ -176,15 +160,6 @@ async def _export(incident: str, file: str, node: str, cluster_flags: ClusterFla
 
 async def _export_fault(name: str, file: str, cluster_target: ClusterTarget) -> None:
     """Build and write the bundle of a fault. Raises NotFound, StoreError."""
-    import sys
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.client.diagnose.fault_bundle import collect_fault
-    from infctl.client.diagnose.incidents import write_atomically
-    from infctl.client.diagnose.support_bundle import write
-    from infctl.view.humanize import size
-
     files = await collect_fault(cluster_target, name)
     for missing in files["about.json"]["missing"]:
         io.err(f"warning: missing from the bundle: {io.printable(missing)}")
@@ -203,11 +178,6 @@ async def _export_fault(name: str, file: str, cluster_target: ClusterTarget) -> 
 
 async def _fetch(node: str, cluster_flags: ClusterFlags) -> tuple[IncidentResults, dict[str, NodeLease], ClusterTarget]:
     """Fetch the daemons' incidents, warning about those that fail. Raises NotFound, NodeUnreachable, StoreError."""
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.diagnose.incidents import fetch_all
-    from infctl.client.state.read import read_prefixes
-
     cluster_target = cluster_flags.resolve()
     node_name = node.removeprefix("node/")
     async with open_cluster(cluster_target) as (store, keys):

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import os
 import re
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, TextFormat, Yes, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.page import print_page
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.connect import open_cluster
+from infctl.client.ops.kv_store import PREFIXES, examine, stores_of
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.store.records.kv_store import KvStore
+from infctl.view.reports.kv_store import as_documents, describe
 
 LIST_SECONDS = 120.0
 VERIFY_SECONDS = 3600.0
@@ -84,8 +91,6 @@ def gc(
     confirm: Confirm = "",
     output: TextFormat = "text",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-
     if everything and not pool:
         raise UsageError("--all needs the name of a pool")
     if path and not everything:
@@ -110,12 +115,6 @@ def _run(
     **sweep_options: Any,
 ) -> None:
     check_output(output, "text", "json", "yaml")
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.page import print_page
-    from infctl.cli.runner import run_async
-    from infctl.view.reports.kv_store import as_documents, describe
-
     reports = run_async(_examine(pool.removeprefix("pool/"), cluster_flags, path, confirm_flags, sweep_options))
     if output != "text":
         (print_json if output == "json" else print_yaml)(as_documents(reports))
@@ -131,12 +130,6 @@ def _run(
 async def _examine(
     pool: str, cluster_flags: ClusterFlags, path: str, confirm_flags: ConfirmFlags | None, sweep_options: dict[str, Any]
 ) -> list[Any]:
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.kv_store import PREFIXES, examine, stores_of
-    from infctl.client.state.read import read_prefixes
-    from infctl.store.records.kv_store import KvStore
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, PREFIXES)

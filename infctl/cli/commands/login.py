@@ -6,8 +6,12 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.runner import run_async
 from infctl.cli.token_input import TokenArgument, TokenFile, read_token
 from infctl.cli.tree import leaf
+from infctl.client.hosts.login import log_in, renew
+from infctl.client.hosts.tokens import parse_token
 
 HELP = """Get a certificate with your role, and make the cluster the current context.
 
@@ -32,11 +36,6 @@ def login(
         str, typer.Option("--context", metavar="NAME", help="Name of the context; by default the cluster's.")
     ] = "",
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.hosts.login import log_in, renew
-    from infctl.client.hosts.tokens import parse_token
-
     if token or token_file:
         io.out(run_async(log_in(parse_token(read_token(token, token_file)), context)))
     else:

@@ -6,10 +6,16 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_objects
 from infctl.cli.options import ClusterFlags
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.api.daemon import open_daemon
+from infctl.client.connect import open_cluster
+from infctl.client.query.logs import choose_launch, find_source, summarize_launch
 from infctl.domain.errors import UsageError
+from infctl.domain.ids import check_name
 from infctl.view.kinds import Kind
 
 HELP = """Print the engine log of a group's current launch, its previous launch or a named one.
@@ -52,9 +58,6 @@ def logs(
         raise UsageError(f"{group} has no engine log", hint="infctl logs group/NAME")
     if previous and launch:
         raise UsageError("--previous cannot be combined with --launch", hint="pass only one of them")
-    from infctl.cli.runner import run_async
-    from infctl.domain.ids import check_name
-
     node = check_name(host.removeprefix("node/"), "host") if host else ""
     run_async(_logs(names[0], node, previous, launch, lines, follow, cluster_flags))
 
@@ -62,11 +65,6 @@ def logs(
 async def _logs(
     group: str, host: str, previous: bool, launch: str, lines: int, follow: bool, cluster_flags: ClusterFlags
 ) -> None:
-    from infctl.cli import io
-    from infctl.client.api.daemon import open_daemon
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.logs import choose_launch, find_source, summarize_launch
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         source = await find_source(store, keys, group, host)

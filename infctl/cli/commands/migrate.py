@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes, check_output
+from infctl.cli.progress import parse_target
+from infctl.cli.runner import run_async
+from infctl.cli.stream_batch import add_addresses, confirmation_word, find_streams, run_batch, show_plan
 from infctl.cli.stream_options import (
     ClientFilter,
     ContractFilter,
@@ -21,12 +26,15 @@ from infctl.cli.stream_options import (
     check_max_concurrent,
 )
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.view.state.snapshot import Snapshot
-    from infctl.view.streams.filter import StreamFilter
-    from infctl.view.streams.migration import MigrationOptions
+from infctl.client.connect import open_cluster
+from infctl.client.ops.stream_batch import BatchRequest
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import NotFound
+from infctl.domain.operations.bulk import Fate, Outcome
+from infctl.domain.operations.intents import IntentKind
+from infctl.view.state.snapshot import Snapshot
+from infctl.view.streams.filter import StreamFilter
+from infctl.view.streams.migration import MigrationOptions, free_slots, migration_options
 
 HELP = """Move running streams to another group, selected by ID, group, node or filter.
 
@@ -68,11 +76,6 @@ def migrate(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import parse_target
-    from infctl.cli.runner import run_async
-    from infctl.cli.stream_batch import add_addresses
-
     stream_filter = add_addresses(
         addresses or [], build_stream_filter(group, node, state, contract, client, older, younger)
     )
@@ -101,16 +104,6 @@ async def _migrate(
     confirm_flags: ConfirmFlags,
     cluster_flags: ClusterFlags,
 ) -> None:
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.stream_batch import confirmation_word, find_streams, run_batch, show_plan
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.stream_batch import BatchRequest
-    from infctl.client.state.read import read_prefixes
-    from infctl.domain.errors import NotFound
-    from infctl.domain.operations.bulk import Fate, Outcome
-    from infctl.domain.operations.intents import IntentKind
-    from infctl.view.streams.migration import migration_options
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes", "groups", "endpoints", "gateways", "streams"))
@@ -143,9 +136,6 @@ async def _migrate(
 
 def _show_cost(snapshot: Snapshot, migrations: list[MigrationOptions]) -> None:
     """Print the cost of the migration and the capacity of each target group."""
-    from infctl.cli import io
-    from infctl.view.streams.migration import free_slots
-
     movable = [migration for migration in migrations if migration.groups]
     recomputed = sum(migration.stream.prompt_tokens + migration.stream.committed for migration in movable)
     io.err(

@@ -2,17 +2,34 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import json
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import TableFormat, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.table import print_cells
+from infctl.cli.progress import parse_duration
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.diagnose.host_doctor import DoctorOptions, examine
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.diagnose.host_doctor import DoctorOptions
-    from infctl.view.doctor.host_report import HostReportView
+from infctl.view.doctor.host_report import (
+    HEADS,
+    PROBE_HEADS,
+    HostCheckView,
+    HostReportView,
+    document,
+    hints,
+    host_report,
+    probe_rows,
+    rows,
+    summary,
+)
+from infctl.view.wrap import hang
 
 HELP = "Diagnose this host. Needs no cluster."
 
@@ -71,9 +88,6 @@ def doctor(
         str, typer.Option("--report", metavar="FILE", help="Also save everything as JSON, to attach to a bug report.")
     ] = "",
 ) -> None:
-    from infctl.cli.progress import parse_duration
-    from infctl.client.diagnose.host_doctor import DoctorOptions
-
     check_output(output, "table", "json", "yaml")
     if canary not in (0, 2, 3):
         raise UsageError(f"--canary: invalid level {canary}", hint="2 tests each GPU; 3 also tests all GPUs together")
@@ -92,9 +106,6 @@ def doctor(
     if output == "table":
         _show(view)
     else:
-        from infctl.cli.output.data import print_json, print_yaml
-        from infctl.view.doctor.host_report import document
-
         (print_json if output == "json" else print_yaml)(document(view))
     if report:
         _save(view, report)
@@ -103,12 +114,6 @@ def doctor(
 
 
 def _save(view: HostReportView, file: str) -> None:
-    import json
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.view.doctor.host_report import document
-
     try:
         Path(file).write_text(json.dumps(document(view), indent=1) + "\n")
     except OSError as error:
@@ -117,11 +122,6 @@ def _save(view: HostReportView, file: str) -> None:
 
 
 def _examine(options: DoctorOptions) -> HostReportView:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.diagnose.host_doctor import examine
-    from infctl.view.doctor.host_report import HostCheckView, host_report
-
     def show_progress(step: str) -> None:
         if io.is_tty(io.stderr()):
             io.err(io.paint(f"· {io.printable(step)}", "dim", io.stderr()))
@@ -141,11 +141,6 @@ def _examine(options: DoctorOptions) -> HostReportView:
 
 
 def _show(view: HostReportView) -> None:
-    from infctl.cli import io
-    from infctl.cli.output.table import print_cells
-    from infctl.view.doctor.host_report import HEADS, PROBE_HEADS, hints, probe_rows, rows, summary
-    from infctl.view.wrap import hang
-
     if probes := probe_rows(view):
         print_cells(PROBE_HEADS, probes, headers=True, flex=True)
         io.out()

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import asyncio
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
+from infctl.cli.output.data import print_json, print_lines, print_yaml
+from infctl.cli.output.table import print_table
+from infctl.cli.progress import parse_duration, parse_target
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import NotFound, UsageError
-
-if TYPE_CHECKING:
-    from infctl.view.reports.capacity import Loss
-    from infctl.view.state.snapshot import Snapshot
+from infctl.view.documents.build import as_list
+from infctl.view.explain.wait_condition import exists
+from infctl.view.kinds import Kind
+from infctl.view.reports.capacity import COLUMNS, Loss
+from infctl.view.state.drains import groups_on
+from infctl.view.state.labels import labels_of, nodes_with
+from infctl.view.state.snapshot import Snapshot
 
 HELP = """Check whether running streams would survive the loss of groups or nodes, and how long recovery would take.
 
@@ -54,9 +66,6 @@ def plan(
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
 ) -> None:
-    from infctl.cli.progress import parse_duration, parse_target
-    from infctl.cli.runner import run_async
-
     if watch and output in (Output.YAML, Output.NAME):
         raise UsageError(f"-w does not support -o {output}", hint="-o jsonl prints each refresh as JSON lines")
     if lose and each_label:
@@ -78,11 +87,6 @@ async def _plan(
     cluster_flags: ClusterFlags,
 ) -> int:
     """Print the plan and return the exit code."""
-    import asyncio
-
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.state.read import read_prefixes
     from infctl.view.reports.capacity import each_loss, plan, worst_first
 
     prefixes = ("nodes", "pools", "groups", "endpoints", "gateways", "streams")
@@ -103,12 +107,6 @@ async def _plan(
 
 def _resolve_loss(snapshot: Snapshot, targets: list[str]) -> Loss:
     """Resolve addresses and labels to the groups that would be lost. Raises NotFound."""
-    from infctl.view.explain.wait_condition import exists
-    from infctl.view.kinds import Kind
-    from infctl.view.reports.capacity import Loss
-    from infctl.view.state.drains import groups_on
-    from infctl.view.state.labels import labels_of, nodes_with
-
     groups: set[str] = set()
     for target in targets:
         if "=" in target:
@@ -124,14 +122,6 @@ def _resolve_loss(snapshot: Snapshot, targets: list[str]) -> Loss:
 
 
 def _show(documents: list[dict[str, Any]], revision: int, output: Output, *, watch: bool, headers: bool) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_lines, print_yaml
-    from infctl.cli.output.table import print_table
-    from infctl.view.documents.build import as_list
-    from infctl.view.reports.capacity import COLUMNS
-
     if output is Output.JSONL or (watch and output is Output.JSON):
         print_lines(documents)
     elif output in (Output.JSON, Output.YAML):

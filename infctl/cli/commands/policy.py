@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.commands.diff import print_diff
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.editor import edit_document
 from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.ops.policy import CurrentPolicy, parse_policy, read_policy, write_policy
+from infctl.config.validation.yaml_source import read_file
 from infctl.domain.errors import InfctlError, UsageError
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.client.connect import ClusterTarget
-    from infctl.client.ops.policy import CurrentPolicy
 
 HELP = """Show or edit the cluster policy: how driver errors are classified, whether GPUs are reset, and the recovery
 objectives of `infctl slo`.
@@ -58,9 +63,6 @@ def get(
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml|json", help="Output format.")] = "yaml",
 ) -> None:
     check_output(output, "yaml", "json")
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-
     current = _read(cluster_flags.resolve())
     (print_json if output == "json" else print_yaml)(current.document())
     if current.stored is None:
@@ -68,9 +70,6 @@ def get(
 
 
 def edit(cluster_flags: ClusterFlags, reason: Reason = "", yes: Yes = False, confirm: Confirm = "") -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import ConfirmFlags
-
     if not io.can_prompt():
         raise UsageError("editing requires a terminal", hint="infctl policy get > FILE; infctl apply -f FILE")
     cluster_target = cluster_flags.resolve()
@@ -78,10 +77,6 @@ def edit(cluster_flags: ClusterFlags, reason: Reason = "", yes: Yes = False, con
 
 
 def _read(cluster_target: ClusterTarget) -> CurrentPolicy:
-    from infctl.cli.runner import run_async
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.policy import read_policy
-
     async def read() -> CurrentPolicy:
         async with open_cluster(cluster_target) as (store, keys):
             return await read_policy(store, keys)
@@ -94,17 +89,6 @@ def _edit(current: CurrentPolicy, confirm_flags: ConfirmFlags, cluster_target: C
 
     It writes to `cluster_target`, where the policy was read, even if the current context has changed since.
     """
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.cli.commands.diff import print_diff
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.editor import edit_document
-    from infctl.cli.runner import run_async
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.policy import parse_policy, write_policy
-    from infctl.config.validation.yaml_source import read_file
-
     file = edit_document(current.document(), "infctl-policy-")
     try:
         edited = parse_policy(read_file(Path(file)), file)

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.multi_target import confirmation_word, run_each, targets_of
 from infctl.cli.options import BelowMin, ClusterFlags, Confirm, Reason, Wait, Yes
+from infctl.cli.progress import parse_duration, show_plan, watch_intent
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.ops.drain_plan import DrainPlan, make_plan
+from infctl.client.ops.intents import write_intent
 from infctl.domain.errors import InfctlError
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.client.ops.drain_plan import DrainPlan
-    from infctl.ports.store import Store
-    from infctl.store.keys import Keys
+from infctl.domain.operations.intents import IntentKind
+from infctl.ports.store import Store
+from infctl.store.codec import decode
+from infctl.store.keys import Keys
+from infctl.store.records.cluster import GroupSpec
 
 HELP = """Restart a group: let its streams finish as in a drain, then stop and start it. Also clears the `failed` state.
 
@@ -50,11 +57,6 @@ def restart(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.multi_target import targets_of
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-
     targets = targets_of(target, "group")
     seconds = parse_duration(deadline) if deadline else 0.0
     confirm_flags = ConfirmFlags(reason, yes, confirm)
@@ -71,10 +73,6 @@ async def _restart(
     below_min: bool,
     wait: bool,
 ) -> None:
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.multi_target import confirmation_word
-    from infctl.client.connect import open_cluster
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         plans = await plan_restarts(store, keys, targets, deadline, below_min=below_min, wait=wait, now=now)
@@ -95,9 +93,6 @@ async def plan_restarts(
     later: bool = False,
 ) -> dict[str, DrainPlan]:
     """Print and return the plan for each group. `later`: even the first waits for other groups."""
-    from infctl.cli.progress import show_plan
-    from infctl.client.ops.drain_plan import make_plan
-
     plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
     for index, plan in enumerate(plans.values()):
         show_plan(plan, "restart", at_once=now, later=wait and (later or index > 0))
@@ -115,14 +110,6 @@ async def run_restarts(
     now: bool = False,
 ) -> None:
     """Restart the groups in order. Raises the error that matches the exit code."""
-    from infctl.cli import io
-    from infctl.cli.multi_target import run_each
-    from infctl.cli.progress import watch_intent
-    from infctl.client.ops.intents import write_intent
-    from infctl.domain.operations.intents import IntentKind
-    from infctl.store.codec import decode
-    from infctl.store.records.cluster import GroupSpec
-
     if wait and len(plans) > 1:
         io.err("Keep this command running: after Ctrl-C, no further group is restarted.")
 

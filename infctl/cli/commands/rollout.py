@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
+from infctl.cli import io
+from infctl.cli.commands.restart import plan_restarts, run_restarts
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import (
     ClusterFlags,
     Confirm,
@@ -21,7 +26,19 @@ from infctl.cli.options import (
     Yes,
     check_output,
 )
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.table import print_cells
+from infctl.cli.pool_session import open_pool
+from infctl.cli.progress import parse_duration
+from infctl.cli.runner import run_async
 from infctl.cli.tree import Entry, LazyGroup, leaf
+from infctl.client.ops import pool_changes
+from infctl.client.ops.diff import changes
+from infctl.client.ops.pool_changes import pause, promote, resume
+from infctl.client.query.revisions import revisions
+from infctl.view.documents.build import as_list
+from infctl.view.reports.revisions import HEADS, row
+from infctl.view.state.rollout import templated
 
 HELP = "Follow and control rollouts. Applying a pool with a changed template starts one."
 
@@ -115,11 +132,6 @@ def status(
     timeout: Timeout = "1h",
     output: TextFormat = "text",
 ) -> None:
-    from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-    from infctl.view.state.rollout import templated
-
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
@@ -134,18 +146,6 @@ def history(
     cluster_flags: ClusterFlags, target: Pool, output: TableFormat = "table", no_headers: NoHeaders = False
 ) -> None:
     check_output(output, "table", "json", "yaml")
-    from datetime import datetime
-
-    import msgspec
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.table import print_cells
-    from infctl.cli.pool_session import open_pool
-    from infctl.cli.runner import run_async
-    from infctl.client.query.revisions import revisions
-    from infctl.view.documents.build import as_list
-    from infctl.view.reports.revisions import HEADS, row
 
     async def run() -> None:
         async with open_pool(target, "text", cluster_flags) as pool:
@@ -172,11 +172,6 @@ def _build_control(verb: str) -> Callable[..., None]:
     def control(
         cluster_flags: ClusterFlags, target: Pool, reason: Reason = "", yes: Yes = False, output: TextFormat = "text"
     ) -> None:
-        from infctl.cli.confirmation import ConfirmFlags
-        from infctl.cli.pool_session import open_pool
-        from infctl.cli.runner import run_async
-        from infctl.client.ops.pool_changes import pause, promote, resume
-
         decide = {"pause": pause, "resume": resume, "promote": promote}[verb]
 
         async def run() -> None:
@@ -203,14 +198,6 @@ def undo(
     confirm: Confirm = "",
     output: TextFormat = "text",
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-    from infctl.client.ops import pool_changes
-    from infctl.client.ops.diff import changes
-
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
@@ -242,14 +229,6 @@ def restart(
     confirm: Confirm = "",
     output: TextFormat = "text",
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.commands.restart import plan_restarts, run_restarts
-    from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-    from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-    from infctl.client.ops import pool_changes
-
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:

@@ -6,8 +6,13 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli.confirmation import ConfirmFlags
 from infctl.cli.options import BelowMin, ClusterFlags, Confirm, DryRun, Pool, Reason, TextFormat, Timeout, Wait, Yes
+from infctl.cli.pool_session import open_pool
+from infctl.cli.progress import parse_duration
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.ops import pool_changes
 from infctl.domain.errors import UsageError
 
 HELP = """Change the number of a pool's replicas, and wait until they are ready. Surplus groups are drained first.
@@ -47,12 +52,6 @@ def scale(
 ) -> None:
     if (replicas is None) == (minimum is None and maximum is None):
         raise UsageError("pass either --replicas, or --min and --max")
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-    from infctl.client.ops import pool_changes
-
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:

@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+import signal
+import sys
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.commands.dev import Engine, parse_engine
 from infctl.cli.options import check_output
+from infctl.cli.output.data import print_yaml
 from infctl.cli.output.first_request import print_first_request
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.local.cluster import specs_of
+from infctl.client.local.interpreter import cached_environment, wanted_version
+from infctl.client.local.plan import Layout
+from infctl.client.local.sglang_install import NEEDED_GB, install
+from infctl.client.serve import process, run
+from infctl.client.serve.arguments import read_arguments
+from infctl.client.serve.host import SglangMissing
+from infctl.client.serve.image import add_image
+from infctl.client.serve.instance import Instance
+from infctl.client.serve.plan import ServePlan, add_gateway_limits, add_kv_store, make_plan, port_of
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.local.plan import Layout
-    from infctl.client.serve.plan import ServePlan
 
 HELP = """Serve a model on this machine: etcd, a node daemon, a gateway and one SGLang for each replica.
 
@@ -74,15 +85,6 @@ def serve(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool for infctl apply.")] = False,
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.runner import run_async
-    from infctl.client.serve import process, run
-    from infctl.client.serve.arguments import read_arguments
-    from infctl.client.serve.host import SglangMissing
-    from infctl.client.serve.image import add_image
-    from infctl.client.serve.instance import Instance
-    from infctl.client.serve.plan import add_gateway_limits, add_kv_store, make_plan, port_of
-
     process.restart_in_utf8()
     process.fork_if_init()
     kind = parse_engine(engine)
@@ -153,13 +155,6 @@ def serve(
 
 def _offer_install(*, for_cpu: bool, has_consent: bool) -> bool:
     """Return whether SGLang was installed. Raises InstallFailed."""
-    import signal
-    import sys
-
-    from infctl.cli import io
-    from infctl.client.local.interpreter import cached_environment, wanted_version
-    from infctl.client.local.sglang_install import NEEDED_GB, install
-
     folder = cached_environment(for_cpu=for_cpu)
     purpose = "trials on the CPU" if for_cpu else "NVIDIA GPUs"
     what = f"SGLang {wanted_version()} for {purpose} into {folder}"
@@ -175,10 +170,6 @@ def _offer_install(*, for_cpu: bool, has_consent: bool) -> bool:
 
 def _print_pool(plan: ServePlan) -> None:
     """Print the pool's document. Raises ConfigError if `apply` would."""
-    from infctl.cli import io
-    from infctl.cli.output.data import print_yaml
-    from infctl.client.local.cluster import specs_of
-
     specs_of([plan.document])
     if plan.keys or plan.tls:
         io.err("note: API keys and TLS are settings of the gateway, and not part of this document")

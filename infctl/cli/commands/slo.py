@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
+from infctl.cli.output.data import print_json, print_lines, print_yaml
+from infctl.cli.output.table import print_cells, print_table
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.client.query.slo import SloMeasurement
+from infctl.client.connect import open_cluster
+from infctl.client.query.slo import SloMeasurement, read_slo
+from infctl.view.documents.build import as_list
+from infctl.view.explain.bystanders import BYSTANDER_HEADS, BYSTANDER_TITLE, bystander_rows
+from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, list_bystanders, objectives, spenders
 
 HELP = """Show the recovery SLOs, how much of each error budget is spent, and which faults spent it.
 
@@ -31,8 +38,6 @@ def command() -> Any:
 
 
 def slo(cluster_flags: ClusterFlags, output: Format = Output.TABLE, no_headers: NoHeaders = False) -> None:
-    from infctl.cli.runner import run_async
-
     measurement = run_async(_read(cluster_flags))
     _show(measurement, output, headers=not no_headers)
     if measurement.since_ms is None:
@@ -41,23 +46,11 @@ def slo(cluster_flags: ClusterFlags, output: Format = Output.TABLE, no_headers: 
 
 
 async def _read(cluster_flags: ClusterFlags) -> SloMeasurement:
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.slo import read_slo
-
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         return await read_slo(store, keys)
 
 
 def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_lines, print_yaml
-    from infctl.cli.output.table import print_cells, print_table
-    from infctl.view.documents.build import as_list
-    from infctl.view.explain.bystanders import BYSTANDER_HEADS, BYSTANDER_TITLE, bystander_rows
-    from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, list_bystanders, objectives, spenders
-
     documents = objectives(measurement.standings, measurement.since_ms, measurement.now_ms)
     if output is Output.JSONL:
         print_lines(documents)

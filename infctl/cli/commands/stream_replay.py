@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.arguments import parse_stream_id
 from infctl.cli.options import ClusterFlags
+from infctl.cli.progress import parse_target
+from infctl.cli.runner import run_async
+from infctl.client.connect import open_cluster
+from infctl.client.diagnose.incidents import write_atomically
+from infctl.client.diagnose.replay import build_export, read_export, text_of
+from infctl.client.diagnose.replay import replay as run
+from infctl.client.query.streams import fetch_details
+from infctl.config.security.read_api import read_token
 from infctl.domain.errors import InfctlError, UsageError
 
 EXPORT = """Save a stream's prompt, tokens and request parameters to a file for `infctl streams replay`.
@@ -35,21 +46,10 @@ def export(
     stream: Annotated[str, typer.Argument(metavar="stream/ID", show_default=False)],
     file: Annotated[str, typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: ID.json.")] = "",
 ) -> None:
-    from infctl.cli.arguments import parse_stream_id
-    from infctl.cli.runner import run_async
-
     run_async(_export(parse_stream_id(stream), file, cluster_flags))
 
 
 async def _export(stream: str, file: str, cluster_flags: ClusterFlags) -> None:
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.diagnose.incidents import write_atomically
-    from infctl.client.diagnose.replay import build_export, text_of
-    from infctl.client.query.streams import fetch_details
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         details, *others = await fetch_details(store, keys, cluster_target, stream, content=True)
@@ -76,22 +76,11 @@ def replay(
         str, typer.Option("--key-file", metavar="FILE", help="File with an API key, if the gateway requires one.")
     ] = "",
 ) -> None:
-    from infctl.cli.progress import parse_target
-    from infctl.cli.runner import run_async
-
     group = parse_target(on, "group").partition("/")[2]
     run_async(_replay(file, group, None if at == -1 else at, key_file, cluster_flags))
 
 
 async def _replay(file: str, group: str, at: int | None, key_file: str, cluster_flags: ClusterFlags) -> None:
-    from pathlib import Path
-
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.diagnose.replay import read_export
-    from infctl.client.diagnose.replay import replay as run
-    from infctl.config.security.read_api import read_token
-
     stream_export = read_export(Path(file))
     key = read_token(Path(key_file)).decode() if key_file else ""
     cluster_target = cluster_flags.resolve()

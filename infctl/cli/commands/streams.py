@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import gc
+from contextlib import aclosing
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_stream_id
+from infctl.cli.commands import stream_replay as replay
 from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output, TextFormat, check_output
+from infctl.cli.output.data import print_json, print_lines, print_names, print_yaml
+from infctl.cli.output.page import print_page
+from infctl.cli.output.table import print_table
+from infctl.cli.runner import run_async
 from infctl.cli.stream_options import (
     ClientFilter,
     ContractFilter,
@@ -19,11 +28,19 @@ from infctl.cli.stream_options import (
     build_stream_filter,
 )
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.cli.watch import watch_kinds
+from infctl.client.connect import open_cluster
+from infctl.client.query.positions import update_positions
+from infctl.client.query.streams import fetch_details, follow
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.view.documents.build import Doc
-    from infctl.view.streams.filter import StreamFilter
+from infctl.view.describe.context import PageContext
+from infctl.view.documents.build import Doc
+from infctl.view.documents.columns import rows
+from infctl.view.kinds import Kind
+from infctl.view.models.resources import API_VERSION
+from infctl.view.state.snapshot import Snapshot
+from infctl.view.streams.filter import StreamFilter
 
 HELP = """List, inspect, follow and replay streams.
 
@@ -68,8 +85,6 @@ SORT_KEYS = ("age", "tokens", "moves", "group", "state", "client")
 
 
 def command() -> Any:
-    from infctl.cli.commands import stream_replay as replay
-
     return LazyGroup(
         "streams",
         help=HELP,
@@ -106,8 +121,6 @@ def ls(
     if watch and sort_by != "age":
         raise UsageError("--sort-by cannot be combined with -w",
                          hint="infctl dashboard can sort a live list")  # fmt: skip
-    from infctl.cli.runner import run_async
-
     if watch:
         run_async(_watch(stream_filter, output, no_headers, cluster_flags))
         return
@@ -115,14 +128,6 @@ def ls(
 
 
 async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli.watch import watch_kinds
-    from infctl.client.connect import open_cluster
-    from infctl.client.state.read import read_prefixes
-    from infctl.view.kinds import Kind
-    from infctl.view.state.snapshot import Snapshot
-
     snapshot = Snapshot()
     if stream_filter.nodes:
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
@@ -141,18 +146,7 @@ async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, 
 async def _ls(
     stream_filter: StreamFilter, sort_by: str, output: Output, no_headers: bool, cluster_flags: ClusterFlags
 ) -> None:
-    import gc
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_lines, print_names, print_yaml
-    from infctl.cli.output.table import print_table
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.positions import update_positions
-    from infctl.client.state.read import read_prefixes
     from infctl.view.documents.build import as_document, as_list, stream_view
-    from infctl.view.documents.columns import rows
-    from infctl.view.kinds import Kind
 
     gc.disable()  # as in `get`
     cluster_target = cluster_flags.resolve()
@@ -184,22 +178,10 @@ async def _ls(
 
 def show(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False, output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
-    from infctl.cli.runner import run_async
-
     run_async(_show(parse_stream_id(stream), tokens, output, cluster_flags))
 
 
 async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.page import print_page
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.streams import fetch_details
-    from infctl.client.state.read import read_prefixes
-    from infctl.view.describe.context import PageContext
-    from infctl.view.models.resources import API_VERSION
     from infctl.view.streams.report import as_document, page_of
 
     cluster_target = cluster_flags.resolve()
@@ -229,20 +211,11 @@ async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFl
 
 
 def tail(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False) -> None:
-    from infctl.cli.runner import run_async
-
     run_async(_tail(parse_stream_id(stream), tokens, cluster_flags))
 
 
 async def _tail(stream: str, tokens: bool, cluster_flags: ClusterFlags) -> None:
     """Print state changes: to stderr if the text goes to stdout, otherwise to stdout."""
-    from contextlib import aclosing
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.streams import follow
-
     cluster_target = cluster_flags.resolve()
     previous_line = ""
     write = io.err if tokens else io.out

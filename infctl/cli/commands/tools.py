@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any
+from datetime import datetime
+from typing import Annotated, Any
 
+import msgspec
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, NoHeaders, Reason, TableFormat, TextFormat, Yes, check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.output.page import print_page
+from infctl.cli.output.table import print_cells
+from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.connect import open_cluster
+from infctl.client.ops.tools import encode_resolved, find_call, list_calls, read_data, resolve_call
+from infctl.client.state.read import unreadable_warning
 from infctl.domain.errors import StoreDenied, UsageError
 from infctl.domain.tools.execution import State
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.store.records.tools import ToolData
+from infctl.view.humanize import age
+from infctl.view.reports.tools import as_documents, describe
 
 MAX_RESULT_BYTES = 64 << 10  # bytes
 
@@ -74,23 +85,10 @@ def ls(
     no_headers: NoHeaders = False,
 ) -> None:
     check_output(output, "table", "json", "yaml")
-    from infctl.cli.runner import run_async
-
     run_async(_ls(state, client, output, no_headers, cluster_flags))
 
 
 async def _ls(state: State | None, client: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.table import print_cells
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.tools import list_calls
-    from infctl.client.state.read import unreadable_warning
-    from infctl.view.humanize import age
-    from infctl.view.reports.tools import as_documents
-
     cluster_target = cluster_flags.resolve()
     now = datetime.now().astimezone()
     async with open_cluster(cluster_target) as (store, keys):
@@ -114,18 +112,10 @@ async def _ls(state: State | None, client: str, output: str, no_headers: bool, c
 
 def show(cluster_flags: ClusterFlags, key: Key, client: Client = "", output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
-    from infctl.cli.runner import run_async
-
     run_async(_show(key, client, output, cluster_flags))
 
 
 async def _show(key: str, client: str, output: str, cluster_flags: ClusterFlags) -> None:
-    from infctl.cli.output.data import print_json, print_yaml
-    from infctl.cli.output.page import print_page
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.tools import find_call, read_data
-    from infctl.view.reports.tools import as_documents, describe
-
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         entry = await find_call(store, keys, key, client)
         data = None
@@ -153,9 +143,6 @@ def resolve(
         raise UsageError("pass one of --succeeded, --failed and --release")
     if result and not succeeded:
         raise UsageError("--result needs --succeeded")
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.runner import run_async
-
     if succeeded:
         outcome = State.SUCCEEDED
     elif failed:
@@ -167,8 +154,6 @@ def resolve(
 
 
 def _parse_result(text: str) -> Any:
-    import msgspec
-
     if len(raw := text.encode(errors="surrogateescape")) > MAX_RESULT_BYTES:
         raise UsageError(f"--result is larger than {MAX_RESULT_BYTES} bytes")
     try:
@@ -180,12 +165,6 @@ def _parse_result(text: str) -> Any:
 async def _resolve(
     key: str, client: str, outcome: State, result: Any, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.tools import encode_resolved, find_call, read_data, resolve_call
-    from infctl.store.records.tools import ToolData
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         entry = await find_call(store, keys, key, client)

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+import sys
+from contextlib import aclosing
+from datetime import datetime
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
+from infctl.cli.output.data import print_json, print_lines, print_yaml
+from infctl.cli.output.table import print_table
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.query.top import TopSample, sample_loads
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.query.top import TopSample
-    from infctl.view.top.loads import TopKind
+from infctl.view.documents.build import as_list
+from infctl.view.kinds import WORDS, nearest
+from infctl.view.top.columns import COLUMNS
+from infctl.view.top.loads import TopKind
 
 HELP = """Show the current load by node, group, GPU, gateway or API key: streams, tokens, latency, memory, power.
 
@@ -43,9 +52,6 @@ def top(
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
 ) -> None:
-    from infctl.cli.runner import run_async
-    from infctl.view.kinds import WORDS, nearest
-
     plural = kind.plural if (kind := WORDS.get(kind_name)) else kind_name
     if plural not in TOP_KINDS:
         suggestion = nearest(kind_name, list(TOP_KINDS))
@@ -59,14 +65,6 @@ def top(
 
 
 async def _top(plural: str, watch: bool, output: Output, no_headers: bool, cluster_flags: ClusterFlags) -> None:
-    import sys
-    from contextlib import aclosing
-
-    from infctl.cli import io
-    from infctl.client.connect import open_cluster
-    from infctl.client.query.top import sample_loads
-    from infctl.view.top.loads import TopKind
-
     cluster_target = cluster_flags.resolve()
     kind = TopKind(plural)
     reported_nodes: set[str] = set()
@@ -91,14 +89,6 @@ async def _top(plural: str, watch: bool, output: Output, no_headers: bool, clust
 
 
 def _show(sample: TopSample, kind: TopKind, output: Output, *, watch: bool, headers: bool) -> None:
-    from datetime import datetime
-
-    from infctl.cli import io
-    from infctl.cli.output.data import print_json, print_lines, print_yaml
-    from infctl.cli.output.table import print_table
-    from infctl.view.documents.build import as_list
-    from infctl.view.top.columns import COLUMNS
-
     if output is Output.JSONL or (watch and output is Output.JSON):
         print_lines(sample.items)
         return

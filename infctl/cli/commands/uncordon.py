@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, confirm_change
+from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets, targets_of
 from infctl.cli.options import ClusterFlags, Labels, Reason, Yes
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.client.connect import open_cluster
+from infctl.client.ops.intents import set_cordon
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import Conflict
+from infctl.view.state.node_readiness import unfit
 
 HELP = """Allow new launches on a node again.
 
@@ -37,25 +43,12 @@ def uncordon(
     reason: Reason = "",
     yes: Yes = False,
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.multi_target import targets_of
-    from infctl.cli.runner import run_async
-
     run_async(_uncordon(targets_of(nodes or [], "node"), labels, after_check, ConfirmFlags(reason, yes), cluster_flags))
 
 
 async def _uncordon(
     nodes: list[str], labels: str, after_check: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import confirm_change
-    from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.intents import set_cordon
-    from infctl.client.state.read import read_prefixes
-    from infctl.domain.errors import Conflict
-    from infctl.view.state.node_readiness import unfit
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         nodes = await select_targets(store, keys, nodes, labels)

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Reason, Yes
+from infctl.cli.progress import parse_target, warn_unresponsive, watch_intent
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-
-if TYPE_CHECKING:
-    from infctl.cli.confirmation import ConfirmFlags
+from infctl.client.connect import open_cluster
+from infctl.client.ops.gateway_drain import is_gateway, write_gateway_intent
+from infctl.client.ops.intents import find_unresponsive, write_intent
+from infctl.domain.model import Limits
+from infctl.domain.operations.intents import IntentKind
 
 HELP = """Cancel a drain, or restart what was drained. Undraining a node also uncordons it.
 
@@ -35,24 +41,11 @@ def undrain(
     wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it finishes.")] = True,
     yes: Yes = False,
 ) -> None:
-    from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import parse_target
-    from infctl.cli.runner import run_async
-
     target = parse_target(target, "group", "node", "gateway")
     run_async(_undrain(target, ConfirmFlags(reason, yes), wait, cluster_flags))
 
 
 async def _undrain(target: str, confirm_flags: ConfirmFlags, wait: bool, cluster_flags: ClusterFlags) -> None:
-    from infctl.cli import io
-    from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.progress import warn_unresponsive, watch_intent
-    from infctl.client.connect import open_cluster
-    from infctl.client.ops.gateway_drain import is_gateway, write_gateway_intent
-    from infctl.client.ops.intents import find_unresponsive, write_intent
-    from infctl.domain.model import Limits
-    from infctl.domain.operations.intents import IntentKind
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         reason = confirm_change(f"Undrain {target}?", Risk.LOW, target, confirm_flags, cluster_target)

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.arguments import parse_objects
 from infctl.cli.options import ClusterFlags
+from infctl.cli.progress import parse_duration, print_progress
+from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.query.wait import wait_for
 from infctl.domain.errors import UsageError
+from infctl.view.explain.wait_condition import parse
 
 HELP = """Wait until all objects meet a condition. Exit code 4: timed out; 1: the condition can no longer be met.
 
@@ -44,12 +51,6 @@ def wait(
     for kind, names in kinds.items():
         if not names:
             raise UsageError(f"name the {kind.plural} to wait for", hint=f"use {kind.value}/NAME")
-    from dataclasses import replace
-
-    from infctl.cli.progress import parse_duration
-    from infctl.cli.runner import run_async
-    from infctl.view.explain.wait_condition import parse
-
     seconds = parse_duration(timeout, "--timeout")
     conditions = {
         (kind, name): replace(parse(condition, kind), generation=generation)
@@ -58,11 +59,6 @@ def wait(
     }
 
     async def run() -> None:
-        from infctl.cli import io
-        from infctl.cli.progress import print_progress
-        from infctl.client.connect import open_cluster
-        from infctl.client.query.wait import wait_for
-
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
             await wait_for(store, keys, conditions, seconds, print_progress)
         for (kind, name), met_condition in conditions.items():
