@@ -24,9 +24,9 @@ from infctl.domain.request.phases import TERMINAL as TERMINAL
 from infctl.domain.request.phases import Phase as Phase
 from infctl.domain.value import replace, value
 
-FIRST_RETRY_SECONDS = 0.05
-MAX_RETRY_SECONDS = 1.0
-ABORT_WAIT_SECONDS = 2.0
+FIRST_RETRY_SECONDS = 0.05  # about one decode step, after which an engine may have room
+MAX_RETRY_SECONDS = 1.0  # the most that waiting adds once a worker is back
+ABORT_WAIT_SECONDS = 2.0  # a healthy engine confirms within a step, and a cancel must not hang on another
 # seconds until a failed launch is tried again; a dead one has left the routing table by then
 EXCLUSION_SECONDS = 5.0
 # About a second. A new request that waited longer for a descriptor would keep its own from the running streams.

@@ -31,7 +31,7 @@ class Priority(StrEnum):
 
 RANK = {priority: rank for rank, priority in enumerate(Priority)}
 REPLAY_RANK = -1
-ASSUMED_OUTPUT_TOKENS = 1024
+ASSUMED_OUTPUT_TOKENS = 1024  # most answers are far shorter than their limit
 
 
 class QueueKey(NamedTuple):

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-FAILURES_TO_OPEN = 3
+FAILURES_TO_OPEN = 3  # one or two may be the fault of their requests
 SAME_FAILURE_SECONDS = 0.1  # failures this close count as one: a crash breaks all connections
 UNRELATED_SECONDS = 10.0  # failures this far apart are unrelated
-FIRST_OPEN_SECONDS = 1.0
-MAX_OPEN_SECONDS = 16.0
-TRIAL_SECONDS = 10.0
-HISTORY_SECONDS = 300.0
+FIRST_OPEN_SECONDS = 1.0  # a wrong verdict costs little capacity
+MAX_OPEN_SECONDS = 16.0  # the longest that a healed worker stays unused
+TRIAL_SECONDS = 10.0  # a trial that has no result by then must not block the next
+HISTORY_SECONDS = 300.0  # far beyond the longest pause, so that a lasting fault keeps its back-off
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterable
 from functools import lru_cache
 
-BLOCK = 64  # tokens
+BLOCK = 64  # tokens; a finer match would save only milliseconds of prefill
 
 
 def block_hashes(ids: Iterable[int], parent: int = 0) -> list[int]:

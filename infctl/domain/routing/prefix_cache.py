@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from infctl.domain.routing.prefix import BLOCK
 
 ASSUMED_TOKENS = 500_000  # until the engine reports the size of its cache
-MAX_BLOCKS = 1 << 17
+MAX_BLOCKS = 1 << 17  # bounds memory; 8 million tokens are more than a replica's cache holds
 CROWDED = 0.75  # from this share on, new blocks soon evict others
 
 

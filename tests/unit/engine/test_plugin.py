@@ -147,7 +147,7 @@ print(open("flashinfer").read())
 @pytest.mark.parametrize(
     ("ids", "texts", "expected"),
     [
-        ([1, 2, 3], ["a", "b", "c"], {"frames", "chat"}),
+        ([1, 2, 3], ["a", "b", "c"], {"frames", "chat", "packed_ids"}),
         ([1, 2, 3], ["a", "ab", "abc"], {"frames"}),
         ([1], ["a"], set()),
         ([1, 1, 1], ["a", "a", "a"], set()),

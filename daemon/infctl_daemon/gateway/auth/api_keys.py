@@ -17,7 +17,7 @@ from infctl.domain.errors import ConfigError
 from infctl_daemon.runtime.file_stamp import file_stamp
 from infctl_daemon.runtime.log import Logger, error_fields
 
-POLL_INTERVAL = 1.0
+POLL_INTERVAL = 1.0  # a revoked key works for at most this long
 
 
 class ApiKeyStore:

@@ -21,7 +21,7 @@ from infctl_daemon.gateway.auth.rate_limit import PrincipalUsage
 
 T = TypeVar("T")
 
-PAGE_BYTES = 4096
+PAGE_BYTES = 4096  # one page of memory
 LOCK_SECONDS = 0.05  # a lock is held for microseconds, unless its worker is stopped
 
 

@@ -42,7 +42,7 @@ from infctl_daemon.gateway.telemetry.tracer import Tracer
 from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
 from infctl_daemon.gateway.upstream.poller import Poller
 
-CATCH_UP_SECONDS = 10.0
+CATCH_UP_SECONDS = 10.0  # for a replay to reach the client's position; shorter than a keep-alive
 log = structlog.get_logger()
 # seconds to delay our status line, because a full engine responds with 200 and only then rejects the request
 HEAD_WAIT = 0.5

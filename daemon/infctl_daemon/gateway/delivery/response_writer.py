@@ -36,8 +36,8 @@ from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import FastPath, Pieces, Poller
 
-HIGH_WATER: Final = 256 * 1024
-KEEP_ALIVE: Final = 15.0
+HIGH_WATER: Final = 256 * 1024  # about a thousand frames, so only a client that stops reading gets there
+KEEP_ALIVE: Final = 15.0  # a quarter of the minute after which proxies commonly close a silent connection
 PING: Final = b": ping\n"  # no blank line: a separate comment block breaks the official client
 BLANK: Final = b"\n\n"  # the keep-alive without ids; parsers of lines and of blocks both skip it
 log = structlog.get_logger()

@@ -22,7 +22,7 @@ from functools import lru_cache
 from infctl.domain.routing.admission import Priority
 from infctl_daemon.gateway.errors import invalid
 
-MAX_KEY_LENGTH = 255
+MAX_KEY_LENGTH = 255  # the usual limit of APIs with idempotency keys
 STREAM_IDS = "x-infctl-stream-ids"
 
 

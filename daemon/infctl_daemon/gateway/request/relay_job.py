@@ -14,7 +14,7 @@ from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_at_most
 
-BYTES_PER_TOKEN = 4
+BYTES_PER_TOKEN = 4  # typical of English text
 NOT_LISTED = (
     "no engine offers it to clients; check the method and path, "
     "and that the model has a unified group with the engine plugin, launched by an infctl newer than 0.3.0"

@@ -20,7 +20,7 @@ from infctl_daemon.gateway.request.size_limits import yield_after
 from infctl_daemon.gateway.request.validation import check_length, too_long
 from infctl_daemon.gateway.tokenizer.token_count import LONG, exceeds
 
-MAX_TEXTS = 16_384
+MAX_TEXTS = 16_384  # as many as a request can have choices
 _threads = ThreadPoolExecutor(4, "encode")
 
 

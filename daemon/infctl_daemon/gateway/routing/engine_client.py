@@ -15,7 +15,7 @@ from infctl_daemon.gateway.upstream.connect_error import OwnTrouble, raise_if_ow
 from infctl_daemon.runtime.tasks import TaskSet
 
 log = structlog.get_logger()
-ABORT_TIMEOUT = 1.5
+ABORT_TIMEOUT = 1.5  # less than the 2 s for which a cancelled request waits for it
 
 
 class _Loads(msgspec.Struct):

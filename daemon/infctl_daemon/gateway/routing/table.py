@@ -41,9 +41,9 @@ from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
 Args = TypeVarTuple("Args")
-MAX_FAULTS = 4096
+MAX_FAULTS = 4096  # only bounds memory: four faults on each of 1,000 nodes
 MAX_LAUNCHES = 1024
-UNREGISTERED_GRACE = 20.0
+UNREGISTERED_GRACE = 20.0  # two default lease TTLs
 
 
 def notify(callback: Callable[[*Args], None], *args: *Args) -> None:

@@ -29,12 +29,12 @@ from infctl_daemon.gateway.upstream.connection import CONNECT_TIMEOUT, TLS_TIMEO
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
-MAX_TRIES = 3
+MAX_TRIES = 3  # if three workers fail, the cause is not one worker
 MAX_WORKERS = 16  # also counts those that refuse the connection, which costs no try
-TIMEOUT = 60.0
+TIMEOUT = 60.0  # a render takes seconds at most, but a first compile may block its worker
 BYTES_PER_SECOND = 50_000  # the minimum rate at which an overloaded worker renders and encodes
-POLL_INTERVAL = 0.25
-MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+POLL_INTERVAL = 0.25  # as often as the stall detector looks
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024  # about ten million ids
 _encode = msgspec.json.Encoder().encode
 
 

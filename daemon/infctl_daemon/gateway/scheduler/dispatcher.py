@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 from infctl.domain.engine.embedding import can_serve
 from infctl.domain.ids import FIRST, Epoch, engine_rid
@@ -42,7 +43,7 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slot_queue import is_replay
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
-from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
+from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement, Queued
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.relay_attempt import RelayAttempt
 from infctl_daemon.gateway.streams.stream import Stream
@@ -128,11 +129,11 @@ class Dispatcher(StreamObserver):
 
     def dispatch(
         self, stream: Stream, effect: ev.Dispatch
-    ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
-        """Find a worker and send it what is left of the request. Return None if the stream has to wait."""
+    ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | Queued:
+        """Find a worker and send it what is left of the request."""
         trials = self.replays.trials
         outcome = trials.check_history(stream) or self._dispatch(stream, effect)
-        if outcome is None:
+        if isinstance(outcome, Queued):
             self.replays.remove_waiting(stream)
         else:
             self.admission.slot_queue.release(stream)
@@ -140,10 +141,9 @@ class Dispatcher(StreamObserver):
             return self.launches.judge(stream, outcome, awaits_trial=trials.must_wait(stream))
         return outcome
 
-    def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
+    def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | Queued:
         job = stream.job
         epoch = effect.epoch
-        table = self.table
         prompt = self.router.lookup(stream)
         if (prepared := self.prefill_queue.switching.pop(stream, None)) is not None:
             prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
@@ -152,15 +152,38 @@ class Dispatcher(StreamObserver):
             return blocker
         route = self.router.route(stream, effect, prompt)
         if route is None:
-            return None
+            return Queued()
         if isinstance(route, NoRoute):
             self.replays.add_waiting(stream, epoch)
-            error, message = why_not(route, job.request.model, known=table.serves(job.request.model))
-            if stream.tokens and (needed := required(job.sampling)):
-                message += f" with the capabilities {', '.join(sorted(needed))}"
-            if self.replays.trials.count_marks(stream) >= MARKS_FOR_ISOLATION:
-                message = "this request may have crashed several engines, and no idle one is there to try it"
-            return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
+            return self._explain(stream, effect, route)
+        choice = prompt.choice(route.prefill or route.decoder)
+        if (outcome := self._check_route(stream, effect, route, prompt)) is not None:
+            return outcome
+        self.admission.slot_queue.sent(stream, choice.cached)
+        # Slots pace new and refused requests, and a relayed one has no prompt that could be prefilled in slices.
+        if not is_replay(stream) or job.sampling.task:
+            return self._send(stream, epoch, route, prompt, choice)
+        now = self.context.now()
+        switch = ev.PreparationEnded(epoch, now)
+        move = Move(Source.LOST, switch, stream.placement.launch, stream.state.lost, len(stream.tokens), now)
+        self.replays.start_trial(stream, self.prefill_queue.add(stream, move, route, prompt).launches)
+        return Queued()
+
+    def _explain(self, stream: Stream, effect: ev.Dispatch, no_route: NoRoute) -> ev.NoWorker:
+        model = stream.job.request.model
+        error, message = why_not(no_route, model, known=self.table.serves(model))
+        if stream.tokens and (needed := required(stream.job.sampling)):
+            message += f" with the capabilities {', '.join(sorted(needed))}"
+        if self.replays.trials.count_marks(stream) >= MARKS_FOR_ISOLATION:
+            message = "this request may have crashed several engines, and no idle one is there to try it"
+        return ev.NoWorker(effect.epoch, error, message, from_start=self.router.restart_helps(stream, effect))
+
+    def _check_route(
+        self, stream: Stream, effect: ev.Dispatch, route: Route, prompt: PrefixLookup
+    ) -> ev.NoWorker | FinishHere | None:
+        """Return why nothing should be sent on this route, if anything."""
+        job = stream.job
+        epoch = effect.epoch
         worker = route.decoder
         prompt_worker = route.prefill or worker
         # A generation would kill an embedding engine, and a pair serves nothing else.
@@ -173,19 +196,9 @@ class Dispatcher(StreamObserver):
             return plan
         if route.prefill and job.wants_prompt_logprobs and not stream.tokens:
             return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NO_PROMPT_LOGPROBS_ON_PAIRS)
-        choice = prompt.choice(prompt_worker)
         if not stream.state.no_progress:  # its deadline is fixed
             uncached_tokens, prefill_rate = prompt.least_work(prompt_worker)
-            if too_late := self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate):
-                return too_late
-        self.admission.slot_queue.sent(stream, choice.cached)
-        # Slots pace new and refused requests, and a relayed one has no prompt that could be prefilled in slices.
-        if not is_replay(stream) or job.sampling.task:
-            return self._send(stream, epoch, route, prompt, choice)
-        now = self.context.now()
-        switch = ev.PreparationEnded(epoch, now)
-        move = Move(Source.LOST, switch, stream.placement.launch, stream.state.lost, len(stream.tokens), now)
-        self.replays.start_trial(stream, self.prefill_queue.add(stream, move, route, prompt).launches)
+            return self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate)
         return None
 
     def _plan(self, stream: Stream, route: Route) -> Continue | FinishHere:
@@ -215,29 +228,18 @@ class Dispatcher(StreamObserver):
         record = table.record(worker.launch)
         prefill = table.record(route.prefill.launch) if route.prefill is not None else None
         assert record is not None
-        extra = job.request.extra
-        if stream.tokens and PROMPT_LOGPROBS_FIELD in extra:
-            extra = {**extra, PROMPT_LOGPROBS_FIELD: -1}  # already known, and the input now includes output tokens
         rid = engine_rid(stream.id, epoch, self.context.incarnation)
         transfer = None
         if prefill is not None:
             transfer = bind(rid, prefill, record, prompt.tokens if prompt.only_ids else 0, choice.replica)
-            extra = {**extra, **bootstrap_fields(prefill, transfer.room)}
-        elif choice.replica is not None:
-            extra = {**extra, "routed_dp_rank": choice.replica}
         job.tokenizer_path = record.tokenizer
+        fields = _engine_fields(
+            stream, choice, bootstrap_fields(prefill, transfer.room) if prefill and transfer else {}
+        )
         ids = job.context_ids(stream.tokens)
-        trace = self.trace_of(stream, epoch)
-
-        def build_request(target: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
-            """Return the HTTP request for one worker, and the reader of its response."""
-            if job.sampling.task:
-                return encode_relayed(job, target, table.api_key(target.launch), trace)
-            request = EngineRequest(rid, ids, job.request.sampling, plan, extra, trace)
-            return request.encode(target, table.api_key(target.launch), options)
-
+        request = EngineRequest(rid, ids, job.request.sampling, plan, fields, self.trace_of(stream, epoch))
         options = _plugin_options(stream)
-        payload, frames = build_request(record, options)
+        payload, frames = self._encode(job, request, record, options)
         placement = Placement(
             revision=worker.revision,
             tokenizer_digest=stream.placement.tokenizer_digest,
@@ -260,16 +262,29 @@ class Dispatcher(StreamObserver):
             self._bookings[attempt] = booking
         if prefill is not None:
             unparsed = Options(steps=options.steps, rendered=options.rendered, media=options.media)
-            attempt.prefill = PrefillAttempt(attempt, prefill.launch, *build_request(prefill, unparsed))
+            attempt.prefill = PrefillAttempt(attempt, prefill.launch, *self._encode(job, request, prefill, unparsed))
             self.registry.join(prefill.launch, attempt)
             attempt.prefill.upstream.start(*address(prefill.url), self._tls_for(prefill))
-        self.replays.remove_waiting(stream)
-        self.replays.start_trial(stream, attempt.launches)
+        self._record_sent(attempt)
+        return attempt
+
+    def _encode(
+        self, job: GenerationJob, request: EngineRequest, worker: EndpointRecord, options: Options
+    ) -> tuple[bytes, FrameReader]:
+        """Return the HTTP request for one worker, and the reader of its response."""
+        api_key = self.table.api_key(worker.launch)
+        if job.sampling.task:
+            return encode_relayed(job, worker, api_key, request.trace)
+        return request.encode(worker, api_key, options)
+
+    def _record_sent(self, attempt: Attempt) -> None:
+        table = self.table
+        self.replays.remove_waiting(attempt.stream)
+        self.replays.start_trial(attempt.stream, attempt.launches)
         for launch in attempt.launches:
             self.breakers.sent(launch)
             count, _ = table.dispatched.get(launch, (0, 0.0))
             table.note_dispatch(launch, count + 1, stamp.now_ms())
-        return attempt
 
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None:
         self.engines.abort(launch, rid, settled)
@@ -303,6 +318,16 @@ class Dispatcher(StreamObserver):
             self.admission.count_refusal(stream.job.request.model)
         if (reservation := stream.caller.reservation) is not None:
             reservation.end(stream.job.prompt_tokens + stream.state.committed)
+
+
+def _engine_fields(stream: Stream, choice: RoutingChoice, bootstrap: dict[str, Any]) -> dict[str, Any]:
+    """Return the client's fields with those that depend on the attempt. `bootstrap` is empty except on a pair."""
+    fields = stream.job.request.extra | bootstrap
+    if stream.tokens and PROMPT_LOGPROBS_FIELD in fields:
+        fields[PROMPT_LOGPROBS_FIELD] = -1  # already known, and the input now includes output tokens
+    if choice.replica is not None and not bootstrap:
+        fields["routed_dp_rank"] = choice.replica
+    return fields
 
 
 def _plugin_options(stream: Stream) -> Options:

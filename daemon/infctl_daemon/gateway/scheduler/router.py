@@ -26,7 +26,7 @@ from infctl_daemon.gateway.streams.request_registry import ClientRequest, Reques
 from infctl_daemon.gateway.streams.stream import Stream
 
 MIN_SAVING_SECONDS = 0.1  # for less, no slot is left empty
-MAX_PREFERRED = 8
+MAX_PREFERRED = 8  # each is checked whenever a slot becomes free
 
 
 class Router:

@@ -25,7 +25,7 @@ from infctl_daemon.gateway.scheduler.slots import Slots
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
-ANNOUNCE_INTERVAL = 1.0
+ANNOUNCE_INTERVAL = 1.0  # each announcement is a write to etcd
 
 
 class Preference(NamedTuple):

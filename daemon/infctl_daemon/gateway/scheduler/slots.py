@@ -46,8 +46,8 @@ class Slots:
             by_rank[tenant.priority] = Demand(tenant.priority, demand.streams + streams, demand.weight + tenant.weight)
         return list(by_rank.values())
 
-    def busy_check(self, model: str, rank: int) -> IsBusy:
-        """Return the check for a request of this rank. It is valid until the load changes.
+    def busy_check(self, model: str, priority: int) -> IsBusy:
+        """Return the check for a request of this priority. It is valid until the load changes.
 
         Peers' reports are up to two seconds old. Trusting a worker that looks free, all gateways would fill it with the
         same burst. Avoiding one that looks full, a gateway would starve while a busy peer takes every slot that frees.
@@ -57,7 +57,7 @@ class Slots:
         peers = table.cluster_load.peer_load
         counts: tuple[int, int] | None = None  # worked out only if needed, since it looks at the whole pool
         own_share: int | None = None
-        may_delay = peers.gateways > 1 and rank > RANK[Priority.INTERACTIVE]
+        may_delay = peers.gateways > 1 and priority > RANK[Priority.INTERACTIVE]
 
         def is_busy(endpoint: Endpoint) -> bool:
             nonlocal counts, own_share
@@ -66,7 +66,7 @@ class Slots:
             if table.cluster_load.is_at_crash_limit(endpoint, own_load):
                 return True
             free = count_slots(endpoint, mean) - own_load
-            if rank == REPLAY_RANK:  # the prefill queue paces them
+            if priority == REPLAY_RANK:  # the prefill queue paces them
                 return free <= 0
             if free <= 0 or table.silent.get(launch, 0) >= endpoint.queue:
                 return True
@@ -83,7 +83,7 @@ class Slots:
                 return False
             # Within its share a gateway queues in the engine. Its peers see that, and leave it the slot.
             if own_share is None:
-                own_share = share_slots(slots, rank, self._demand(model), peers.demands.get(model, ()))
+                own_share = share_slots(slots, priority, self._demand(model), peers.demands.get(model, ()))
             return in_use >= own_share
 
         return is_busy

@@ -35,9 +35,9 @@ from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
 log = structlog.get_logger()
-POLL_SECONDS = 0.1
+POLL_SECONDS = 0.1  # negligible beside the launch that requests wait for
 UNKNOWN_SECONDS = 30.0  # as long as a stream looks for a replacement
-BYTES_PER_TOKEN = 4
+BYTES_PER_TOKEN = 4  # typical of English text
 _REPLACEMENT = Forecast(
     Prospect.UNKNOWN, "its workers were lost, and none has replaced them", max_wait=math.inf, capacity=sys.maxsize
 )

@@ -23,7 +23,7 @@ from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.server_tls import ServerTls
 from infctl_daemon.runtime.tasks import TaskSet
 
-BACKLOG = 1024
+BACKLOG = 1024  # all clients of a lost gateway reconnect at once, and one node serves 700
 ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration, however many are waiting
 HANDSHAKE_SECONDS = 10.0  # seconds for a TLS handshake
 LINGER_SECONDS = 2.0  # seconds spent reading the rest of a body that is not needed

@@ -21,13 +21,13 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import FastPath, Poller
 
-PROBE_SECONDS = 0.25
-LATE_SECONDS = 0.2
+PROBE_SECONDS = 0.25  # several probes fit into the overload that is tolerated
+LATE_SECONDS = 0.2  # about four tokens, which a reader notices
 IDLE_CPU_SECONDS = 0.05  # with less work than this between two probes, the delay is the host's
 TOLERATED_CPU_SECONDS = 10.0  # enough for a burst of a thousand chats
-MARGIN_CPU_SECONDS = 1.0  # so that a lasting overload is not tolerated anew after each probe that is on time
+MARGIN_CPU_SECONDS = 1.0  # so that a lasting overload is not tolerated again after each probe that is on time
 STUCK_SECONDS = 10.0  # half the time after which the supervisor or systemd kills a silent process
-STUCK_CPU_SECONDS = 1.0
+STUCK_CPU_SECONDS = 1.0  # with less, the process was paused and not busy
 LOG_SECONDS = 60.0
 log = structlog.get_logger()
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from infctl.domain.ids import Epoch
 from infctl.store.records.transfer import TransferRecord
 
-MAX_ATTEMPTS = 32
+MAX_ATTEMPTS = 32  # only bounds memory; a stream rarely has more than four
 
 
 @dataclass(slots=True)

@@ -66,13 +66,16 @@ class LivePreparation(Protocol):
     def close(self) -> None: ...
 
 
+class Queued:
+    """The stream waits for a slot, or for its target to be prepared."""
+
+
 class Dispatch(Protocol[S]):
     """Starts and aborts attempts."""
 
     def dispatch(
         self, stream: S, effect: ev.Dispatch
-    ) -> LiveAttempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
-        """Return None if the stream waits for a slot, or for its target to be prepared."""
+    ) -> LiveAttempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | Queued: ...
 
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None: ...
 

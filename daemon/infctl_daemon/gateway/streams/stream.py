@@ -36,6 +36,7 @@ from infctl_daemon.gateway.streams.ports import (
     LiveAttempt,
     LivePreparation,
     Placement,
+    Queued,
     StreamEvents,
     Subscriber,
 )
@@ -523,7 +524,7 @@ class Stream:
             self.feed(outcome)
         elif isinstance(outcome, FinishHere):
             self.complete(ev.NothingLeft(epoch, outcome.reason), outcome.matched)
-        elif outcome is not None:
+        elif not isinstance(outcome, Queued):
             self.attempt = outcome
             self.placement = outcome.placement
             placement = outcome.placement

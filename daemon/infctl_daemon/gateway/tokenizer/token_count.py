@@ -15,13 +15,13 @@ import random
 from tokenizers import Tokenizer
 
 LONG = 20_000  # characters; shorter text is faster to encode than to hand to a thread
-CERTAINTY = 1e12
+CERTAINTY = 1e12  # so that no cluster ever refuses a text that fits
 PIECE_TOKENS = 128  # in a piece of a text that is exactly at the limit
-SHORTEST_PIECE = 1024  # characters
-LONGEST_PIECE = 8192
+SHORTEST_PIECE = 1024  # characters; the lead-in is then at most an eighth
+LONGEST_PIECE = 8192  # a few milliseconds of work
 LEAD_IN = 128  # characters before a piece that are encoded with it, so that a token cut in two counts once
 SLACK_TOKENS = 4  # tokens that a cut may still add
-BATCH_PIECES = 8
+BATCH_PIECES = 8  # enough to pay for the switch to a thread
 ORDINARY_TOKEN_LENGTH = 6  # characters; up to this, encoding all of a text costs no more than a full context
 
 

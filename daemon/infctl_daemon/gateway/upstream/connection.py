@@ -22,15 +22,15 @@ from infctl_daemon.gateway.upstream.frames import BadFrame, CumulativeReader, Fr
 from infctl_daemon.gateway.upstream.poller import FastPath, Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 
-CONNECT_TIMEOUT: Final = 2.0
+CONNECT_TIMEOUT: Final = 2.0  # allows for one lost SYN, which Linux sends again after 1 s
 TLS_TIMEOUT: Final = 5.0  # includes the handshake; a failover starts hundreds at once
 CLOSE_TIMEOUT: Final = 1.0  # seconds to wait for the end of the response after its last frame
 CONNECT_STEPS: Final = 20  # a connection needs several turns of our loop, and slow ones are not the engine's fault
-BODY_LIMIT: Final = 64 * 1024
+BODY_LIMIT: Final = 64 * 1024  # of an error, of which only the message is shown
 FRAME_LIMIT: Final = 128 * 1024 * 1024  # a cumulative frame of 30,000 tokens with 20 alternatives each takes 20 MiB
 LONG_FRAME_BYTES: Final = 32 * 1024  # bytes; after a longer cumulative frame, others are skipped
 SKIP_FACTOR: Final = 100  # for this many times as long as it took to parse
-MAX_SKIP_SECONDS: Final = 0.25
+MAX_SKIP_SECONDS: Final = 0.25  # a reader would notice a longer pause
 log = structlog.get_logger()
 
 

@@ -21,9 +21,9 @@ from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
 MIN_BATCH: Final = 32  # sockets per batch, so that other work runs in between
 BATCH_DIVISOR: Final = 8  # or this fraction of all sockets, up to `MAX_BATCH`: a batch costs as much as 2 or 3 frames
-MAX_BATCH: Final = 128
+MAX_BATCH: Final = 128  # a few milliseconds of work
 CATCH_UP_SECONDS: Final = 0.1  # seconds of delay, from which a batch has every ready socket
-READ_SIZE: Final = 64 * 1024
+READ_SIZE: Final = 64 * 1024  # hundreds of frames, so one read catches up
 CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
 VECTORED_WRITE_BYTES: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
 READABLE: Final[int] = select.EPOLLIN

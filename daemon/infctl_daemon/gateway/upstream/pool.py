@@ -15,7 +15,7 @@ import struct
 import time
 
 IDLE_TIMEOUT = 3.0  # seconds; SGLang closes an idle connection after 5
-OPEN_TIMEOUT = 1.0
+OPEN_TIMEOUT = 1.0  # together with IDLE_TIMEOUT, a second less than SGLang's 5 s
 MAX_IDLE = 32  # per engine
 BURST_SECONDS = 0.005  # seconds; responses that start closer together are a burst
 

@@ -74,7 +74,7 @@ def test_prompt_record_round_trip(api: str, batch: RequestBatch) -> None:
     restored_batch, restored_jobs = restore_jobs(decode(PromptRecord, encoded), ENDPOINT)
     assert decode(PromptRecord, encoded).surface == api
     for job, restored in zip(jobs, restored_jobs, strict=True):
-        assert (restored.sampling, restored.stops, restored.text, restored.prompt_ids) == (
+        assert (restored.sampling, restored.stops, restored.text, list(restored.prompt_ids)) == (
             job.sampling,
             job.stops,
             "hi",

@@ -112,7 +112,7 @@ class KeepAliveEngine(Engine):
         self.pool = ConnectionPool()
         self.poller = Poller()
         self.request_writers = asyncio.Queue()
-        self.pool.renew = lambda at: None
+        self.pool.renew = lambda *_: None
 
     async def _serve(self, reader, writer):
         self.open += 1
