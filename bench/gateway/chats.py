@@ -4,7 +4,8 @@
 
 That is streamed chats with tools and an API key, over TLS on both sides. Both route by cache, each to its own simulated
 engine; `direct` asks the router's. Frames are counted on 100 streams. Requests go one at a time on one connection and
-ask for one token. An agent's request is the next step of a conversation of 120,000 tokens.
+ask for one token. An agent's request is the next step of a conversation of 120,000 tokens. What a router uses while it
+is idle for as long is subtracted from the CPU time of requests.
 """
 
 from __future__ import annotations
@@ -65,6 +66,9 @@ class Contestant:
     url: str
     key: str
     pids: list[int]
+
+    def read_cpu(self) -> float:
+        return sum(map(request_cost.cpu_seconds, self.pids))
 
     @property
     def headers(self) -> dict[str, str]:
@@ -191,10 +195,13 @@ async def _measure_requests(contestant: Contestant, ca: str, bodies: list[bytes]
             return seconds
 
         await measure_ttft(bodies[0])
-        before = sum(map(request_cost.cpu_seconds, contestant.pids))
+        before = contestant.read_cpu()
+        began = time.monotonic()
         waits = [await measure_ttft(body) for body in bodies[1:]]
         await asyncio.sleep(0.1)  # the last request's records
-        spent = sum(map(request_cost.cpu_seconds, contestant.pids)) - before
+        after = contestant.read_cpu()
+        await asyncio.sleep(time.monotonic() - began if contestant.pids else 0)
+        spent = (after - before) - (contestant.read_cpu() - after)
     return {"cpu_ms": 1000 * spent / len(waits), "ttft_ms": 1000 * statistics.median(waits)}
 
 

@@ -117,7 +117,7 @@ async def _post(
         field = "tools" if message.startswith("Tool ") else "messages"
         raise invalid(f"the model's chat template rejected the request: {message}", field, code="template_refused")
 
-    def parse() -> Reply:
+    def parse_in_slices() -> Reply:
         name = "input_ids" if reply_type is Rendered else "tokens"
         ids, rest = split_ids(reply.body, raw_fields.decode(reply.body), name)
         parsed = msgspec.json.decode(rest, type=reply_type)
@@ -126,6 +126,8 @@ async def _post(
         return parsed
 
     try:
-        return await asyncio.to_thread(parse) if len(reply.body) > SLICE_BYTES else parse()
+        if len(reply.body) > SLICE_BYTES:
+            return await asyncio.to_thread(parse_in_slices)
+        return msgspec.json.decode(reply.body, type=reply_type)
     except (msgspec.MsgspecError, ValueError):
         raise ClientError(ErrorType.INTERNAL, f"{reply.group} returned an invalid {path} response") from None
