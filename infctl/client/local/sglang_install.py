@@ -53,11 +53,10 @@ def is_installed(folder: Path) -> bool:
 
 def install(folder: Path, version: str, on_progress: Callable[[str], None], *, for_cpu: bool) -> None:
     """Do nothing if the folder has this build already. Raises InstallFailed."""
-    if version not in _CPU_REQUIREMENTS_OF:
-        raise InstallFailed(f"cannot install SGLang {version}", hint=f"use {' or '.join(_CPU_REQUIREMENTS_OF)}")
     requirements = [f"sglang=={version}"]
     if for_cpu:
-        requirements = [*_CPU_REQUIREMENTS.split(), *_CPU_REQUIREMENTS_OF[version].split()]
+        of_version = _CPU_REQUIREMENTS_OF.get(version, _CPU_REQUIREMENTS_OF[SGLANG_VERSION])  # a guess for a newer one
+        requirements = [*_CPU_REQUIREMENTS.split(), *of_version.split()]
     recipe = "\n".join([version, *requirements, _CPU_KERNELS.read_text()])
     digest = hashlib.sha256(recipe.encode()).hexdigest()[:16]
     try:
