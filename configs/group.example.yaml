@@ -1,4 +1,4 @@
-# infctl apply -f group.yaml: one worker group: an SGLang instance with all its ranks. See docs/operate/groups.md.
+# infctl apply -f group.yaml: one worker group: an SGLang instance with all its ranks. See docs/reference/specs.md.
 apiVersion: infctl/v1
 kind: Group
 metadata:

@@ -43,7 +43,7 @@ readApi:
   #   key: /etc/infctl/node.key
   #   clientCa: /etc/infctl/clients-ca.pem   # require client certificates signed by this CA
 
-# GPU monitoring, see docs/operate/gpu-health.md. All of these are the defaults.
+# GPU monitoring, see docs/reference/gpu-findings.md. All of these are the defaults.
 gpu:
   watch: auto                       # auto: if the PCI bus has an NVIDIA GPU; or on, off
   kernelLog: /dev/kmsg              # source of Xids; without CAP_SYSLOG the journal is read instead

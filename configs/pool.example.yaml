@@ -1,4 +1,4 @@
-# infctl apply -f pool.yaml. See docs/operate/groups.md.
+# infctl apply -f pool.yaml. See docs/reference/specs.md.
 apiVersion: infctl/v1
 kind: Pool
 metadata:

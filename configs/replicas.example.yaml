@@ -1,5 +1,5 @@
 # infctl apply -f replicas.yaml: a pool whose groups the controller places, replaces and rolls out.
-# See docs/operate/groups.md. pool.example.yaml has the pool's other keys, group.example.yaml the template's.
+# See docs/reference/specs.md. pool.example.yaml has the pool's other keys, group.example.yaml the template's.
 apiVersion: infctl/v1
 kind: Pool
 metadata:

@@ -1,4 +1,4 @@
-"""Check that docs/operate/gpu-health.md lists every class, state, event and setting."""
+"""Check that docs/reference/gpu-findings.md lists every class, state, event and setting."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from infctl.config.sections.gpu import GpuPart
 from infctl.domain.gpu.types import FaultClass, GpuState
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "operate" / "gpu-health.md").read_text()
+PAGE = (ROOT / "docs" / "reference" / "gpu-findings.md").read_text()
 NODE = ROOT / "daemon" / "infctl_daemon" / "node" / "gpu"
 DOMAIN = ROOT / "infctl" / "domain" / "gpu"
 

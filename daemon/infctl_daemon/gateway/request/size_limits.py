@@ -1,4 +1,4 @@
-"""Size and count limits of a request, checked before the work that they bound (docs/clients/api.md lists them)."""
+"""Size and count limits of a request, checked before the work that they bound (docs/reference/client-limits.md)."""
 
 from __future__ import annotations
 
