@@ -147,3 +147,11 @@ def test_shedding_frees_just_enough_or_nothing(waiting, newcomer, streams, token
     if shed is not None:
         assert set(shed) <= lower and is_enough(shed)
         assert not any(is_enough(set(shed) - {waiter}) for waiter in shed)
+
+
+@given(st.lists(WAITERS, max_size=10), WAITERS)
+def test_a_request_that_has_started_is_never_shed(waiting, newcomer):
+    queue = FairQueue()
+    for waiter in waiting:
+        queue.join(waiter)
+    assert choose_to_shed(newcomer, Excess(streams=1), queue, unstarted_request=lambda _: ()) is None

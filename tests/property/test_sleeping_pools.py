@@ -200,8 +200,9 @@ def test_a_pool_whose_host_is_lost_takes_another_pools_gpus():
 
 
 def test_sleep_does_not_undo_an_operators_drain():
-    cluster = sharing(1, "a").ask("a").run(60)
+    cluster = sharing(1, "ab").ask("a").run(60)
     cluster.set_group("a-0", drained_by=DrainedBy.OPERATOR)
+    assert cluster.ask("b").run(IDLE).sleep_of("a").state == "awake"
     assert cluster.run(2 * IDLE).ask("a").run(60).served["a"] == 1
 
 

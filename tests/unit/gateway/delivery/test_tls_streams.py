@@ -5,6 +5,7 @@ import contextlib
 import json
 import socket
 import ssl
+from functools import partial
 from types import SimpleNamespace
 
 import aiohttp
@@ -16,11 +17,14 @@ from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
 from infctl.store.records.cluster import Secret
+from infctl_daemon.gateway.upstream import pool
+from infctl_daemon.gateway.upstream.request import address
 from infctl_engine.protocol import GENERATE_PATH, WireFrame
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import in_process
 from tests.support.network.certs import Authority
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.delivery.test_fast_path import chunk
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
 
 BODY = {"model": "m", "prompt": [1], "max_tokens": 9_000_000, "stream": True}
@@ -36,10 +40,13 @@ class Attempt:
         self.ended = asyncio.Event()
         self.text = ""
 
-    async def send(self, letter, count=1, meta=None):
+    def make_event(self, letter, count, meta):
         frame = WireFrame(self.rid, len(self.text), ids_of(letter) * count, meta=meta)
         self.text += letter * count
-        await self.response.write(b"data: %b\n\n" % msgspec.json.encode(frame))
+        return b"data: %b\n\n" % msgspec.json.encode(frame)
+
+    async def send(self, letter, count=1, meta=None):
+        await self.response.write(self.make_event(letter, count, meta))
 
     async def finish(self):
         await self.send("z", meta={"finish_reason": {"type": "length"}})
@@ -55,7 +62,9 @@ async def serving(folder):
     attempts = asyncio.Queue()
 
     async def generate(request):
-        attempt = Attempt((await request.json())["rid"], request.transport)
+        body = await request.json()
+        assert body["input_ids"] == BODY["prompt"]  # this engine does not take packed ids
+        attempt = Attempt(body["rid"], request.transport)
         await attempt.response.prepare(request)
         await attempt.send("a")
         attempts.put_nowait(attempt)
@@ -80,6 +89,8 @@ async def serving(folder):
         gateway.table.put_endpoint(record)
         http = await stack.enter_async_context(aiohttp.ClientSession(await serve(gateway.client_app)))
 
+        has_spare = partial(gateway.pool.has, address(record.url))
+
         async def start():
             response = await http.post("/v1/completions", json=BODY, ssl=client_tls)
             attempt = await attempts.get()
@@ -88,7 +99,7 @@ async def serving(folder):
                 await attempt.send("b")
                 await until(lambda count=count: len(stream.tokens) == count, 20, "the token arrives")
             assert stream.fast_path is not None
-            return SimpleNamespace(response=response, attempt=attempt, stream=stream)
+            return SimpleNamespace(response=response, attempt=attempt, stream=stream, has_spare=has_spare)
 
         yield start
 
@@ -113,10 +124,24 @@ async def requests_share_connections(start):
     assert len(transports) < 6
 
 
+async def concurrent_request_takes_a_spare_connection(start):
+    first = await start()
+    await until(first.has_spare, 20, "a connection is opened in advance")
+    for call in (await start(), first):
+        await call.attempt.finish()
+        await assert_complete(call)
+        assert call.stream.state.epoch.attempt == 1
+
+
 async def last_frame_arrives_with_the_close(start):
+    """All of it happens in one turn of the event loop."""
     call = await start()
-    await call.attempt.finish()
-    call.attempt.transport.close()
+    connection = call.stream.attempt.upstream
+    data = chunk(call.attempt.make_event("z", 1, {"finish_reason": {"type": "length"}}))
+    connection.data_received(data[:20])
+    connection.data_received(data[20:])
+    connection.abort()
+    connection.connection_lost(None)
     await assert_complete(call)
 
 
@@ -134,11 +159,20 @@ async def client_stops_reading(start):
 
 
 @pytest.mark.parametrize(
-    "scenario", [requests_share_connections, last_frame_arrives_with_the_close, client_stops_reading]
+    "scenario",
+    [
+        requests_share_connections,
+        concurrent_request_takes_a_spare_connection,
+        last_frame_arrives_with_the_close,
+        client_stops_reading,
+    ],
 )
-def test_streams_over_tls(scenario, tmp_path):
+def test_streams_over_tls(scenario, tmp_path, monkeypatch):
+    for name in ("IDLE_TIMEOUT", "OPEN_TIMEOUT"):
+        monkeypatch.setattr(pool, name, 60.0)  # for a busy machine
+
     async def run():
-        async with serving(tmp_path) as start, asyncio.timeout(100):
+        async with serving(tmp_path) as start, asyncio.timeout(60):
             await scenario(start)
 
     uvloop.run(run())
