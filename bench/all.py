@@ -30,6 +30,7 @@ TAIL = 2000  # characters of stderr to report
 BENCHMARKS = (
     "frames",
     "gateway",
+    "chats",
     "planner",
     "metrics",
     "scale",
@@ -52,7 +53,7 @@ BENCHMARKS = (
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late
 BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "UnboundLocalError", "AttributeError",
-        "TypeError")  # fmt: skip
+        "TypeError", "KeyError")  # fmt: skip
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:

@@ -38,7 +38,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         case, _, kind = key.partition(".")
         if kind == "by_chat":
             report["verdicts"].append(verdict.judge(f"CPU per frame / chat's, {case}", [ratio], 1.5))
-        else:
+        elif case != "generate":  # its clients get cumulative frames
             unit = kind.partition(".")[0]
             report["verdicts"].append(verdict.judge(f"{unit} at token 30,000 / at 300, {case}", [ratio], 1.2))
     return report

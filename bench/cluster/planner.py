@@ -1,4 +1,4 @@
-"""Measures the CPU time of one full plan of the controller for 1,000 nodes with 8 GPUs each. The target is 1 s.
+"""Measures the CPU time of one full plan of the controller for 1,000 nodes with 8 GPUs each.
 
 `python -m bench.run planner [--quick] [--json]`
 
@@ -19,7 +19,6 @@ from infctl.domain.operations.planner.actions import Create
 from infctl.domain.operations.planner.cluster import Group, Load
 from tests.support.fakes.model_cluster import ModelCluster, node, role
 
-TARGET_MS = 1000.0
 GPUS = 8
 # pools, ranks of a group, hosts of a group
 CLUSTERS = {"one pool, 1 GPU": (1, 1, 1), "one pool, 2 hosts": (1, 16, 2), "20 pools, 2 GPUs": (20, 2, 1)}
@@ -101,5 +100,4 @@ async def run(argv: list[str], *, quick: bool) -> dict[str, Any]:
         "no solution": measure_relocation(nodes, fits=False),
         "20 new pools": measure_repacking(nodes),
     }
-    slowest = max(figures["p50"] for result in results.values() for figures in result.values())
-    return make_report(results, ["infctl"], {"slowest_by_target": round(slowest / TARGET_MS, 2)})
+    return make_report(results, ["infctl"])

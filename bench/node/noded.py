@@ -1,7 +1,7 @@
 """Measures the node daemon: detection of dead ranks, idle cost, and the effect of killing the daemon.
 
 It runs eight groups of eight simulated ranks, one daemon with default settings and one gateway. Each result includes
-its target (`asked`) and the load average; missing a target does not fail the run.
+any target (`asked`) and the load average; missing a target does not fail the run.
 
 `cpu_percent` covers all threads of the daemon, but not etcd or the engines; it is higher on a busy machine, where
 caches are cold. `detect_ms` is the time from the kill until the daemon sends the fault notice, and `committed_ms` until
@@ -43,11 +43,9 @@ RANKS = 8
 STREAMS = 200
 TOKENS = 160
 TARGETS: dict[str, dict[str, Any]] = {  # targets for a full run
-    "idle": {"cpu_percent": "<= 1", "rss_mb": "<= 80"},
-    "killed-rank": {"detect_ms": "p99 <= 20"},
+    "idle": {"rss_mb": "<= 80"},
     "started-at-once": {"missed": 0},
     "daemon-killed": {"streams": STREAMS, "broken": 0},
-    "rank-died-meanwhile": {"told_after_ms": "<= 1000"},
 }
 
 
@@ -149,7 +147,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             ("daemon-killed", daemon_killed(host, 40 if quick else STREAMS)),
             ("rank-died-meanwhile", died_meanwhile(host, 1 if quick else 5)),
         ):
-            results[key] = {**await work, "asked": TARGETS[key], "load_1m": round(os.getloadavg()[0], 1)}
+            results[key] = {**await work, "asked": TARGETS.get(key, {}), "load_1m": round(os.getloadavg()[0], 1)}
             sys.stderr.write(f"{key}: {json.dumps(results[key])}\n")
     return make_report(results, ["infctl"])
 

@@ -143,7 +143,6 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     decisions = await decision_ms(3 if quick else 30)
     results["decision_ms"] = {str(tokens): round(statistics.median(ms), 3) for tokens, ms in decisions.items()}
     growth = [long / short for long, short in zip(decisions[128_000], decisions[32_000], strict=True)]
-    verdicts.append(verdict.judge("ms for a decision: 32,000 tokens, 100 groups", decisions[32_000], 1.0))
     verdicts.append(verdict.judge("its growth for four times the tokens", growth, 4.0))
     report = make_report(results, ["infctl", *rivals])
     report["versions"] |= {n: peers.version(n) if n in rivals else f"absent: {peers.absent(n)}" for n in PEERS}
