@@ -114,8 +114,9 @@ class EngineClient:
         raw = bytearray()
         try:
             async with session.request(
-                method, self.url + path, json=body, headers=headers, timeout=limit, ssl=self._tls or True
-            ) as response:
+                method, self.url + path, json=body, headers=headers, timeout=limit, ssl=self._tls or True,
+                allow_redirects=False,
+            ) as response:  # fmt: skip
                 async for chunk in response.content.iter_any():
                     raw += chunk
                     if is_poll and len(raw) > BODY_LIMIT:

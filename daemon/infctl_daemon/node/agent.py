@@ -78,6 +78,7 @@ from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.recorder import Recorder
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
+IDLE_TIMEOUT = 3.0  # SGLang closes an idle connection after 5 s, which must not coincide with a poll
 STOP_DEADLINE = 40.0
 STORE_GRACE = 3.0  # how long shutdown waits for an unreachable store
 
@@ -166,7 +167,7 @@ class Agent:
         )
         async with (
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True)) as http,
-            aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http_pool,
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_TIMEOUT)) as http_pool,
         ):
             self._context = NodeContext(
                 node=settings.node,
