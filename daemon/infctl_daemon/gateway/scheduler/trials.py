@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +19,6 @@ from infctl.domain.request.poison import (
     MARKS_FOR_TRIAL,
     MAX_RUN_TOKENS,
     MAX_WAIT_SECONDS,
-    SLOT_SECONDS,
     UNMARKED,
     Engine,
     Run,
@@ -41,6 +39,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
 REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
+IDLE_SECONDS = 3.0  # peers report their load every 2 s, so only then is an engine known to be idle
 MAX_REMEMBERED_LAUNCHES = 8  # of a suspect; a search takes five at most
 
 
@@ -62,7 +61,7 @@ class Trials(StreamObserver):
     suspects: dict[Stream, Suspect] = field(default_factory=dict)
     running: dict[str, set[Stream]] = field(default_factory=dict)
     _reserved: dict[Stream, str] = field(default_factory=dict)  # the group whose next launch is kept for a suspect
-    _reservation_moved_at: float = -math.inf
+    _idle_since: dict[Stream, tuple[str, float]] = field(default_factory=dict)  # the launch that it is about to take
     _crashes: dict[str, _Crash] = field(default_factory=dict)  # by launch
 
     @property
@@ -77,6 +76,7 @@ class Trials(StreamObserver):
 
     def mark(self, stream: Stream, suspect: Suspect) -> None:
         self.suspects[stream] = suspect
+        self._idle_since.pop(stream, None)
         self._reserved.pop(stream, None)
         if suspect.marks >= MARKS_FOR_TRIAL:
             log.info(
@@ -171,26 +171,32 @@ class Trials(StreamObserver):
         ]
         group = self.launches.groups.get(suspect.group)
         is_coming = self._may_wait(stream) and self._is_group_coming(stream)
-        role = group.role if group else ""
+        roles = {group.role} if group else {engine.role for engine in engines}  # a drain may have replaced the group
+        role = roles.pop() if len(roles) == 1 else ""
         barred = find_barred(suspect, engines, self.count_untried(), role, is_coming=is_coming)
         if stream in self._reserved and peers.gateways > 1:
-            self._move_reservation(
-                stream, [engine for engine in engines if engine.role == role and engine.launch not in barred]
-            )
-            if self.context.now() - self._reservation_moved_at < SLOT_SECONDS:
-                return [engine.launch for engine in engines]
+            of_role = [engine for engine in engines if engine.role == role]
+            allowed = [engine for engine in of_role if engine.is_ready and engine.launch not in barred]
+            chosen = self._reserve_idle(stream, allowed)
+            barred += [engine.launch for engine in of_role if engine.launch not in (chosen, *barred)]
         return barred
 
-    def _move_reservation(self, stream: Stream, allowed: Sequence[Engine]) -> None:
-        """Reserve the idle engine that a suspect is about to take, if its own had to serve as the last ready one.
+    def _reserve_idle(self, stream: Stream, allowed: Sequence[Engine]) -> str:
+        """Reserve one of these idle engines, and return its launch once it has stayed idle for long enough, or "".
 
-        Otherwise a request of another gateway may arrive there with it, and the crash would prove nothing.
+        Otherwise another gateway's request may be there unreported, or arrive with the suspect, and the crash would
+        prove nothing.
         """
-        ready = [engine for engine in allowed if engine.is_ready]
-        if ready and not any(engine.is_reserved for engine in ready) and (record := self.table.record(ready[0].launch)):
+        launch, since = self._idle_since.pop(stream, ("", 0.0))
+        engine = max(allowed, key=lambda engine: (engine.launch == launch, engine.is_reserved), default=None)
+        if engine is None or (record := self.table.record(engine.launch)) is None:
+            return ""
+        if engine.launch != launch:
+            since = self.context.now()
             self._reserved[stream] = record.group
-            self._reservation_moved_at = self.context.now()
             self._publish()
+        self._idle_since[stream] = engine.launch, since
+        return engine.launch if self.context.now() - since >= IDLE_SECONDS else ""
 
     def _is_group_coming(self, stream: Stream) -> bool:
         """A suspect's own crashes may have failed the group that is reserved for it, which is then tried again."""
@@ -213,7 +219,9 @@ class Trials(StreamObserver):
         model = stream.job.request.model
         if not self._may_wait(stream):
             return False
-        if self._awaits_etcd(stream) or (marks >= MARKS_FOR_ISOLATION and self._is_group_coming(stream)):
+        if stream in self._idle_since or self._awaits_etcd(stream):
+            return True
+        if marks >= MARKS_FOR_ISOLATION and self._is_group_coming(stream):
             return True
         if not self.launches.has_worker(model):
             return False
@@ -260,6 +268,7 @@ class Trials(StreamObserver):
     def closed(self, stream: Stream) -> None:
         self._remember(stream)
         self.suspects.pop(stream, None)
+        self._idle_since.pop(stream, None)
         if self._reserved.pop(stream, None) is not None:
             self._publish()
         for on_trial in self.running.values():
