@@ -155,3 +155,12 @@ def test_a_request_that_has_started_is_never_shed(waiting, newcomer):
     for waiter in waiting:
         queue.join(waiter)
     assert choose_to_shed(newcomer, Excess(streams=1), queue, unstarted_request=lambda _: ()) is None
+
+
+def test_a_small_request_stays_if_a_large_one_has_to_go_anyway():
+    queue = FairQueue()
+    large, small = (Waiter(Tenant(2), count, 1, 1, at) for at, count in enumerate((4, 1)))
+    queue.join(large)
+    queue.join(small)
+    newcomer = Waiter(Tenant(0), 3, 1, 1, 2)
+    assert choose_to_shed(newcomer, Excess(streams=3), queue) == [large]
