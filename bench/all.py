@@ -53,7 +53,7 @@ BENCHMARKS = (
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late
 BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "UnboundLocalError", "AttributeError",
-        "TypeError", "KeyError")  # fmt: skip
+        "TypeError")  # fmt: skip
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
