@@ -71,14 +71,14 @@ test-soak: $(STAMP) ## Run one short round of the soak with a fixed seed, and th
 	$(BIN)/pytest -m 'not long' tests/soak $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) sglang mooncake podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
-	$(BIN)/pytest -m 'long and not root' $(ARGS)
+test-long: $(STAMP) sglang mooncake root-tools podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
+	$(BIN)/pytest -m long $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest -m 'not long' -n 2 tests/property
 	$(BIN)/infctl drill run freeze-etcd --fresh --engine sglang
 
 .PHONY: test-root
 test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces
-	$(BIN)/pytest -o testpaths=tests/root -m root $(ARGS)
+	$(BIN)/pytest -o testpaths=tests/root -m 'root and not long' $(ARGS)
 
 .PHONY: test-install
 test-install: $(STAMP) ## Install a wheel (with the lowest dependencies) and a git URL outside the checkout, and run the demo
