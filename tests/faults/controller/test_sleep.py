@@ -64,11 +64,11 @@ async def state_of(cluster, pool):
     return (await cluster.read_record(cluster.keys.pool_status(pool), PoolStatus)).sleep.state
 
 
-async def wait_for_state(cluster, pool, state):
+async def wait_for_state(cluster, pool, state, seconds=90):
     async def has_state():
         return await state_of(cluster, pool) == state
 
-    await until(has_state, 90, f"pool/{pool} is {state}", 0.05)
+    await until(has_state, seconds, f"pool/{pool} is {state}", 0.05)
 
 
 async def test_an_idle_pool_sleeps_and_only_a_request_wakes_it(cluster):

@@ -37,7 +37,7 @@ async def test_no_request_fails_although_the_leader_dies_in_a_swap(tmp_path):
 
         await ask(MODELS[0])
         request = asyncio.create_task(ask(MODELS[1]))
-        await wait_for_state(cluster, "smollm2-135m-instruct", "asleep")
+        await wait_for_state(cluster, "smollm2-135m-instruct", "asleep", seconds=600)  # its stay is as long as its load
         leader = cluster.daemons["n1"]
         leader.signal(signal.SIGKILL)
         await leader.ended()
