@@ -5,9 +5,11 @@ While a pool holds several variants, a request is prepared for one, and for anot
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import random
-from collections.abc import Awaitable, Callable, Iterator
+import struct
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -24,9 +26,10 @@ from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant, weakest
+from infctl_daemon.gateway.request.prompt_scan import scan
 from infctl_daemon.gateway.request.relay_job import make_relay_job
 from infctl_daemon.gateway.request.relayed import RELAY
-from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_at_most, yield_after
+from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, SLICE_TOKENS, check_at_most, yield_after
 from infctl_daemon.gateway.request.tokenize import encode
 from infctl_daemon.gateway.request.validation import validate_all
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -34,6 +37,7 @@ from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.prefix_lookup import hash_prompt
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_engine.protocol import pack_ids
 
 Prepare = Callable[[ServedVariant], Awaitable[PreparedRequest]]
 _NO_BEAMS = (None, 0, 1, "0", "1")  # a beam search has no output before its end, even if streamed
@@ -104,7 +108,9 @@ async def _make_jobs(batch: RequestBatch, served: ServedVariant, *, seed_request
         answers = batch.answers[len(jobs) : len(jobs) + per_prompt]
         if record.auto_truncate:
             answers, ids = truncate(answers, ids, record.context_length)
-        await yield_after(len(ids))
+        if len(ids) > SLICE_TOKENS:
+            with contextlib.suppress(struct.error):  # validation names the id
+                ids = await _pack_in_steps(ids)
         prompt_jobs = validate_all(answers, ids, record, random.getrandbits(30), seed_requests=seed_requests)
         tokens += len(ids) * per_prompt
         check_at_most(tokens, MAX_PROMPT_TOKENS, "prompt tokens across all choices", "n")
@@ -118,6 +124,16 @@ async def _make_jobs(batch: RequestBatch, served: ServedVariant, *, seed_request
                 job.text = text
         jobs += prompt_jobs
     return jobs
+
+
+async def _pack_in_steps(ids: Sequence[int]) -> Sequence[int]:
+    """Pack a very long prompt and fill the cache of its scan, while the other streams run. Raises struct.error."""
+    packed_ids = pack_ids(())
+    for start in range(0, len(ids), SLICE_TOKENS):
+        packed_ids += pack_ids(ids[start : start + SLICE_TOKENS])
+        scan(packed_ids)
+        await yield_after(len(ids))
+    return packed_ids
 
 
 def _response_terms(prepared: PreparedRequest) -> tuple[object, ...]:

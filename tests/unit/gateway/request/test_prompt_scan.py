@@ -1,5 +1,7 @@
 """The cache never changes what a scan finds."""
 
+import asyncio
+
 import pytest
 
 from infctl.domain.routing.prefix import block_hashes
@@ -8,6 +10,7 @@ from infctl_daemon.gateway.request import prompt_scan
 from infctl_daemon.gateway.request.generation import GenerationRequest
 from infctl_daemon.gateway.request.prompt_scan import SLICE_TOKENS, scan
 from infctl_daemon.gateway.request.validation import validate
+from infctl_daemon.gateway.scheduler.prepare import _pack_in_steps
 from infctl_engine.protocol import pack_ids
 
 A = [9] * SLICE_TOKENS
@@ -28,3 +31,11 @@ def test_an_id_outside_the_vocabulary_is_refused_every_time(token):
     for _ in range(2):
         with pytest.raises(ClientError, match=f"token id {token} is outside"):
             validate(GenerationRequest("m", ids, {}, 1), ids, context_length=9000, vocab_size=10, deterministic=False)
+
+
+async def test_a_very_long_prompt_is_packed_in_steps():
+    ids = list(range(450_000))
+    packing = asyncio.create_task(_pack_in_steps(ids))
+    await asyncio.sleep(0)
+    assert not packing.done()
+    assert list(await packing) == ids
