@@ -101,7 +101,7 @@ async def test_another_default_keywords_and_a_moved_import(overlay):
     edit(overlay, "_sample_from_probs", call, f"{by_keyword} simple_sampling_case=")
     rename(overlay, "tool_close_token_ids")
     rename(overlay, "max_top_k")  # the hook reads it only in a batch with a filter
-    await assert_serves_without(overlay, {"chat"}, lost_later="seed")
+    await assert_serves_without(overlay, {"chat", "packed_ids"}, lost_later="seed")
 
 
 @pytest.mark.long
