@@ -122,6 +122,7 @@ class NodeContext:
     inherited_env: dict[str, str] = field(default_factory=dict, repr=False)  # beyond the basic variables
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens
+    members_due_at: float = 0.0  # loop time by which other hosts have written their rank keys into a replaced store
     is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `launch_lock`
     _writes: TaskSet = field(default_factory=TaskSet)
 

@@ -92,6 +92,7 @@ class History:
             await self._write(compares, ops)
         if (old := await store.get(keys.node_lease(context.node))) and old.lease:
             await store.revoke(old.lease)  # with the endpoints that it had at the time of the snapshot
+        context.members_due_at = asyncio.get_running_loop().time() + context.limits.lease_ttl  # as for any restart
         message = "; ".join([REASON, *plan.differences])
         context.log.error("store.replaced", message=message, hint="see infctl doctor")
         context.events.emit("store.replaced", f"node/{context.node}", message=message)

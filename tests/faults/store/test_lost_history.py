@@ -114,9 +114,14 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
         endpoints = await cluster.ready("a", timeout=120)
         peer_key = (await cluster.store.get(cluster.keys.peer_key)).value
         async with traffic(cluster.url, 3.0) as load:
-            await restore(cluster)
-            await assert_registered_again(cluster, endpoints)
-            assert "pool/tiny was missing" in str(await find_differences(cluster))
+            cluster.daemons["n2"].signal(signal.SIGSTOP)  # the owner is back before its member
+            try:
+                await restore(cluster)
+                await assert_registered_again(cluster, endpoints)
+                assert "pool/tiny was missing" in str(await find_differences(cluster))
+                assert (await cluster.endpoint("a")).state == "ready"
+            finally:
+                cluster.daemons["n2"].signal(signal.SIGCONT)
             assert (await until(lambda: cluster.store.get(cluster.keys.peer_key), 30, "the peer key")).value == peer_key
             await assert_registered_again(cluster, endpoints)
         assert not load.failures

@@ -84,7 +84,15 @@ class HealthWatch:
 
     def on_hosts_changed(self) -> None:
         """Handle a change in the launch's rank keys."""
-        self.feed(ev.HostsSeen(hosts.find_lost(self._context, self._launch)))
+        lost = hosts.find_lost(self._context, self._launch)
+        if lost and (seconds := self._context.members_due_at - asyncio.get_running_loop().time()) > 0:
+            self._checks.start(self._check_hosts_after(seconds))
+        else:
+            self.feed(ev.HostsSeen(lost))
+
+    async def _check_hosts_after(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        self.on_hosts_changed()
 
     def feed(self, event: HealthEvent) -> None:
         """Step the state machine and execute its effects."""
