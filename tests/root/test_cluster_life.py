@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import re
 import shutil
-import subprocess
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -51,9 +50,7 @@ def until(condition, what, every=1.0):
 
 def kill_at(site, host, command, file):
     """Kill the command as soon as it has written the file."""
-    with subprocess.Popen(site.command(host, f"echo $$ >pid; exec {command}")) as process:
-        until(lambda: site.path(host, file).exists() or process.poll(), file, every=0.01)
-        site.run(host, "kill -KILL $(cat pid)")
+    site.run(host, f"{command} & until test -e /{file}; do kill -0 $!; sleep 0.01; done; kill -KILL $!; ! wait $!")
 
 
 def wait_until_whole(site):
