@@ -133,9 +133,12 @@ class Components:
         self.settings = settings
         self.store = store
         self.context = GatewayContext(
-            settings.process_name, Keys(settings.cluster), settings.limits, Recorder("gateway")
+            settings.process_name,
+            Keys(settings.cluster),
+            settings.limits,
+            Recorder("gateway"),
+            worker_of=settings.name if settings.worker else "",
         )
-        self.context.worker_of = settings.name if settings.worker else ""
         self.on_drain_intent: Callable[[bool], None] = lambda drained: None
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []
@@ -175,13 +178,18 @@ class Components:
         self._engine_ssl = self._engine_tls.context if self._engine_tls else None
         http = self._make_session(256, tls=self._engine_ssl)
         self._snapshot = SnapshotFile(settings.state_file("snapshot.json"), settings.cluster, settings.snapshot_max_age)
+        self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
         table = self.table = RoutingWatcher(
-            self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
+            self.store,
+            context.keys,
+            tokenizers,
+            2 * context.limits.lease_ttl,
+            self._snapshot,
+            daemons=self._daemons,
+            has_engine_ca=ca is not None,
         )
         self.breakers = CircuitBreakers(table, context.counters)
-        table.has_engine_ca = ca is not None
-        table.daemons = self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
-        self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
+        self._lease_grace = LeaseGrace(table, http, context.limits.probe, self._daemons)
         self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._make_session(), settings.etcd.tls, ca))
         self.engines = EngineClient(table, http)
         self.variants = Variants(table)

@@ -47,9 +47,9 @@ def reload_limits(current: Limits, wanted: Limits) -> Limits:
 class GatewayContext:
     """`incarnation` distinguishes this process from earlier ones with the same name."""
 
-    def __init__(self, name: str, keys: Keys, limits: Limits, recorder: Recorder) -> None:
+    def __init__(self, name: str, keys: Keys, limits: Limits, recorder: Recorder, worker_of: str = "") -> None:
         self.name = name
-        self.worker_of = ""  # the name of the gateway, if this process is one of several workers
+        self.worker_of = worker_of  # the name of the gateway, if this process is one of several workers
         self.keys = keys
         self.limits = limits
         self.recorder = recorder
@@ -68,7 +68,7 @@ class GatewayContext:
         self.open_requests = 0  # HTTP requests that the client port is handling
         self.open_migrations = 0  # `migrate` intents that wait for their streams
         self.recoveries: list[Recovery] = []  # ours, for peers to measure their bystanders
-        self.problems = RecentCounts()  # by "<launch> <kind>"
+        self.problems: RecentCounts[str] = RecentCounts()  # by "<launch> <kind>"
         self.pauses = 0  # how often this process has been paused
         self.stopping = False
         self.drained = False

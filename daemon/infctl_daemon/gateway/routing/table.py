@@ -57,7 +57,9 @@ def notify(callback: Callable[[*Args], None], *args: *Args) -> None:
 class RoutingTable:
     """`on_fault` runs as soon as a notice is seen; `changed` is set on every update from etcd."""
 
-    def __init__(self, tokenizers: TokenizerCache, grace: float = UNREGISTERED_GRACE) -> None:
+    def __init__(
+        self, tokenizers: TokenizerCache, grace: float = UNREGISTERED_GRACE, *, has_engine_ca: bool = False
+    ) -> None:
         """`grace`: seconds to wait, while etcd is available, for a lost endpoint to be registered again."""
         self._tokenizers = tokenizers
         self._grace = grace
@@ -73,7 +75,7 @@ class RoutingTable:
         self._histories: dict[str, PoolHistory] = {}
         self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
         self.trials: dict[str, TrafficShare] = {}  # by pool, while the controller judges a new template
-        self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
+        self.has_engine_ca = has_engine_ca  # TLS engines get no requests without one
         self.unverified = UnverifiedLaunches(on_proof=self._set_proof)
         self.load: dict[str, int] = {}  # our own requests, and the slots that we hold for moving streams
         self.cluster_load = ClusterLoad()  # including other gateways

@@ -47,8 +47,11 @@ class RoutingWatcher(RoutingTable):
         tokenizers: TokenizerCache,
         grace: float = UNREGISTERED_GRACE,
         file: SnapshotFile | None = None,
+        *,
+        daemons: DaemonProbe | None = None,
+        has_engine_ca: bool = False,
     ) -> None:
-        super().__init__(tokenizers, grace)
+        super().__init__(tokenizers, grace, has_engine_ca=has_engine_ca)
         self._store = store
         self._keys = keys
         self._prefixes = (keys.endpoints, keys.secrets, keys.faults, keys.groups, keys.pools)
@@ -58,7 +61,7 @@ class RoutingWatcher(RoutingTable):
         self._forgotten: set[str] = set()  # the groups whose running launch etcd has lost
         self._probed_by = 0.0  # when each of those has had time to answer
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
-        self.daemons: DaemonProbe | None = None  # fetches tokenizers that this host lacks
+        self._daemons = daemons  # fetches tokenizers that this host lacks
         self.source = ""
         self.cluster_id = 0
         self.peer_key = ""  # without it, other gateways would take one that started from its snapshot for dead
@@ -406,9 +409,9 @@ class RoutingWatcher(RoutingTable):
         try:
             await self._tokenizers.load(record.tokenizer, record.tokenizer_digest)
         except ConfigError:
-            if self.daemons is None:
+            if self._daemons is None:
                 raise
-            data = await self.daemons.tokenizer(record, self.api_key(record.launch))
+            data = await self._daemons.tokenizer(record, self.api_key(record.launch))
             await self._tokenizers.add(data, f"of node/{record.node}", record.tokenizer_digest)
 
 

@@ -66,7 +66,7 @@ class Admission:
         self._queues: dict[QueueKey, FairQueue] = {}
         self._futures: dict[Waiter, asyncio.Future[QueueRejection | None]] = {}
         self._entering: dict[str, int] = defaultdict(int)
-        self._refusals = RecentCounts(REFUSAL_WINDOW)  # by model
+        self._refusals: RecentCounts[str] = RecentCounts(REFUSAL_WINDOW)  # by model
         self._retry_budget = TokenBucket.full(*allowed(0), now())
         self._earned_retries = 0.0  # retries not yet added to the bucket
 

@@ -8,7 +8,6 @@ import math
 import sys
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from infctl.domain.model import EndpointState
 from infctl.domain.operations.planner.spec import SleepState
@@ -17,8 +16,9 @@ from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.request.phases import Phase
 from infctl.domain.routing.selection import NoRoute
 from infctl.ports.store import KeyValue, Store, WatchEvent
-from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.codec import BadRecord, decode
 from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank, waits_for_turn
+from infctl.store.record_table import RECORDS, match_key
 from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
 from infctl.store.records.controller import ControllerPause, Leader, PoolStatus
 from infctl.store.records.intents import Hold
@@ -37,7 +37,7 @@ _FOLDERS = ("groups", "pools", "nodes")
 
 
 class LaunchWatch:
-    """Implements `LaunchRecords`."""
+    """Implements `LaunchRecords`. It keeps those fields of `RECORDS` for which it has an attribute."""
 
     def __init__(self, *, context: GatewayContext, table: RoutingWatcher, store: Store, last_seen: LastSeen) -> None:
         self._context = context
@@ -53,17 +53,6 @@ class LaunchWatch:
         self.node_leases: dict[str, NodeLease] = {}
         self.leaders: dict[str, Leader] = {}
         self.pauses: dict[str, ControllerPause] = {}
-        self._by_key: dict[tuple[str, ...], tuple[dict[str, Any], type[Record]]] = {
-            ("groups", "spec"): (self.groups, GroupSpec),
-            ("groups", "status"): (self.group_status, GroupStatus),
-            ("groups", "generation"): (self.generations, Generation),
-            ("groups", "hold"): (self.holds, Hold),
-            ("pools", "status"): (self.pool_status, PoolStatus),
-            ("pools", "launch-time"): (self.launch_times, LaunchTime),
-            ("nodes", "lease"): (self.node_leases, NodeLease),
-            ("nodes", "leader"): (self.leaders, Leader),
-            ("nodes", "pause"): (self.pauses, ControllerPause),
-        }
         self._unlisted = set(_FOLDERS)
         self._forecasts: dict[tuple[str, int], Forecast] = {}
 
@@ -174,9 +163,8 @@ class LaunchWatch:
                 tasks.create_task(follow(self._store, prefix, partial(self._replace, folder), self._apply_events))
 
     def _replace(self, folder: str, kvs: tuple[KeyValue, ...]) -> None:
-        for key, (records, _) in self._by_key.items():
-            if key[0] == folder:
-                records.clear()
+        for _, field, _ in RECORDS[folder]:
+            getattr(self, field, {}).clear()
         for kv in kvs:
             self._apply(kv.key, kv.value)
         self._unlisted.discard(folder)
@@ -186,14 +174,16 @@ class LaunchWatch:
             self._apply(event.key, event.value)
 
     def _apply(self, key: str, value: bytes | None) -> None:
-        match self._context.keys.parts(key):
-            case (folder, name, leaf) if (folder, leaf) in self._by_key:
-                records, record_type = self._by_key[folder, leaf]
-                if value is None:
-                    records.pop(name, None)
-                    return
-                with contextlib.suppress(BadRecord):
-                    records[name] = decode(record_type, value)
-                if isinstance(status := records.get(name), PoolStatus):
-                    self._table.known_routes.update(status.routes)
-                    self._table.longest_context = max(self._table.longest_context, status.context_length)
+        if (matched := match_key(self._context.keys.parts(key))) is None:
+            return
+        field, record_type, (name, *_) = matched
+        if (records := getattr(self, field, None)) is None:
+            return
+        if value is None:
+            records.pop(name, None)
+            return
+        with contextlib.suppress(BadRecord):
+            records[name] = decode(record_type, value)
+        if isinstance(status := records.get(name), PoolStatus):
+            self._table.known_routes.update(status.routes)
+            self._table.longest_context = max(self._table.longest_context, status.context_length)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -130,20 +130,13 @@ class Pipeline:
         caller = prepared.caller
         request_id = self.idempotency.make_request_id(request, caller)
         self._check_journal(prepared)
-        binding: IdempotencyBinding | None = None
         restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
-        if caller.options.key and not self.token_log.budget.has_room(caller.principal.name):
-            repeated = await self.idempotency.repeat(request, caller, stream=prepared.batch.stream)
-            if repeated is not None:
-                return repeated
-            message = f"the idempotency key cannot be stored: {BudgetExceeded(caller.principal.name).message}"
-            raise ClientError(ErrorType.UNAVAILABLE, message)
+        binding = None
         if caller.options.key:
-            joined = await self.idempotency.join(request, caller, request_id, restart, stream=prepared.batch.stream)
+            joined = await self._bind_key(request, request_id, prepared, restart)
             if isinstance(joined, web.StreamResponse):
                 return joined
             binding = joined
-            self.token_log.charge(caller.principal.name, 2 * KEY_BYTES)
         try:
             if replaced := request.headers.get(REPLACES):
                 await restart(replaced)
@@ -159,37 +152,55 @@ class Pipeline:
             raise
         request_id = request.pop(REQUEST_ID, request_id)
         created = int(time.time())
-        resume = caller.options.resume
         streams = self._start_streams(request_id, created, prepared, caller, mode)
         try:
-            headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(prepared.contracts)}
-            if prepared.batch.ignored:
-                headers["x-infctl-ignored"] = ignored_header(prepared.batch.ignored)
-            if resume and blocker:
-                headers["x-infctl-recovery"] += f"; no-takeover={blocker}"
-            retained = resume or bool(caller.options.key) or mode is not JournalMode.OFF
             client_request = ClientRequest(
                 request_id,
                 caller.principal,
                 prepared.batch,
                 self._make_encoder_factory(request_id, created, prepared),
-                headers,
+                _response_headers(request_id, prepared, blocker),
                 streams,
-                retained=retained,
+                retained=caller.options.resume or bool(caller.options.key) or mode is not JournalMode.OFF,
                 binding=binding,
             )
             client_request.switch = partial(self._switch_variant, variants, created)
-            self.requests.add(client_request)
-            request[CLIENT_REQUEST] = client_request
-            request[ARRIVAL].has_streams = True
-            for stream in streams:
-                if stream.attempt is None and stream.error is None:  # otherwise it is recorded, or about to end
-                    self.records.state_changed(stream)
+            self._register(request, client_request)
         except Exception:
             for stream in streams:
                 stream.feed(ev.GatewayFailed(INTERNAL_ERROR))  # or their workers would generate for nobody
             raise
         return await self.responder.respond(request, client_request, stream=prepared.batch.stream)
+
+    async def _bind_key(
+        self,
+        request: web.Request,
+        request_id: str,
+        prepared: PreparedRequest,
+        restart: Callable[[str], Awaitable[None]],
+    ) -> IdempotencyBinding | web.StreamResponse:
+        """Bind the idempotency key to this request, or respond from the one that has it. Raises ClientError."""
+        caller = prepared.caller
+        principal = caller.principal.name
+        if not self.token_log.budget.has_room(principal):
+            repeated = await self.idempotency.repeat(request, caller, stream=prepared.batch.stream)
+            if repeated is not None:
+                return repeated
+            message = f"the idempotency key cannot be stored: {BudgetExceeded(principal).message}"
+            raise ClientError(ErrorType.UNAVAILABLE, message)
+        joined = await self.idempotency.join(request, caller, request_id, restart, stream=prepared.batch.stream)
+        if not isinstance(joined, web.StreamResponse):
+            self.token_log.charge(principal, 2 * KEY_BYTES)
+        return joined
+
+    def _register(self, request: web.Request, client_request: ClientRequest) -> None:
+        """Let cancels, resumes and the usage meter find a request whose streams have started."""
+        self.requests.add(client_request)
+        request[CLIENT_REQUEST] = client_request
+        request[ARRIVAL].has_streams = True
+        for stream in client_request.streams:
+            if stream.attempt is None and stream.error is None:  # otherwise it is recorded, or about to end
+                self.records.state_changed(stream)
 
     def _check_journal(self, prepared: PreparedRequest) -> tuple[JournalMode, str]:
         """Return how the request is journalled, and why no other gateway could take it over.
@@ -291,3 +302,13 @@ class Pipeline:
         log.info("stream.variant_changed", request_id=client_request.id, revision=prepared.served.record.revision)
         self.replays.wake()
         self.admission.wake()
+
+
+def _response_headers(request_id: str, prepared: PreparedRequest, blocker: str) -> dict[str, str]:
+    """`blocker` is why no other gateway could take the request over, if there is a reason."""
+    headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(prepared.contracts)}
+    if prepared.batch.ignored:
+        headers["x-infctl-ignored"] = ignored_header(prepared.batch.ignored)
+    if prepared.caller.options.resume and blocker:
+        headers["x-infctl-recovery"] += f"; no-takeover={blocker}"
+    return headers

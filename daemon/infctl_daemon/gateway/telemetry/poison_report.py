@@ -19,7 +19,7 @@ class PoisonReport(StreamObserver):
 
     context: GatewayContext
     trials: Trials
-    _suspects: RecentCounts = field(default_factory=lambda: RecentCounts(WATCH_FOR))
+    _suspects: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has suspects
 
     def closed(self, stream: Stream) -> None:

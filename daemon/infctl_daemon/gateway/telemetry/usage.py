@@ -7,7 +7,7 @@ nothing. No text that a client chose reaches a label or the log.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 
 import msgspec
 from aiohttp import web
@@ -21,6 +21,7 @@ from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
+from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
@@ -36,8 +37,6 @@ IS_REPEAT = web.RequestKey("is_repeat", bool)
 
 MAX_LABELLED = 200  # pairs of key and model in the metrics, with up to seven series each
 MAX_PUBLISHED = 50  # and in the gateway's record
-WINDOW_SECONDS = 60
-STEP_SECONDS = 5  # recent counts expire in steps of this length
 OTHER_KEYS = "_other"  # not a valid name of a key
 _API_BY_PATH = {api.path: name for name, api in APIS.items()}
 _OUTCOMES = {
@@ -48,8 +47,6 @@ _OUTCOMES = {
     ErrorType.OVERLOADED: "refused",
     ErrorType.UNAUTHORIZED: "refused",
 }
-
-UsageRows = dict[tuple[str, str], Counter[str]]  # the fields of `KeyUsage`, by key and model
 
 
 class RequestUsage(msgspec.Struct, kw_only=True):
@@ -113,7 +110,7 @@ class UsageMeter(StreamObserver):
         self._requests = requests
         self._running: dict[str, RequestUsage] = {}  # by id: requests that outlast their first response
         self._labelled: set[tuple[str, str]] = set()
-        self._steps: deque[tuple[float, UsageRows]] = deque(maxlen=WINDOW_SECONDS // STEP_SECONDS + 1)
+        self._recent: RecentCounts[tuple[str, str, str]] = RecentCounts()  # by key, model and field of `KeyUsage`
 
     @web.middleware
     async def measure(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -187,10 +184,7 @@ class UsageMeter(StreamObserver):
 
     def _add_recent(self, usage: RequestUsage) -> None:
         now = self._context.now()
-        if not self._steps or now - self._steps[-1][0] >= STEP_SECONDS:
-            self._steps.append((now, defaultdict(Counter)))
-        _, rows = self._steps[-1]
-        rows[usage.key, usage.model].update(
+        counts = Counter(
             requests=1,
             refused=int(usage.outcome == "refused"),
             failed=int(usage.outcome == "failed"),
@@ -198,6 +192,8 @@ class UsageMeter(StreamObserver):
             cached_tokens=usage.cached_tokens,
             output_tokens=usage.output_tokens,
         )
+        for field, count in counts.items():
+            self._recent.add((usage.key, usage.model, field), now, count)
 
     def _choose_labels(self, usage: RequestUsage) -> tuple[str, str]:
         labels = (usage.key, usage.model)
@@ -208,11 +204,9 @@ class UsageMeter(StreamObserver):
 
     def list_recent(self) -> list[KeyUsage]:
         """Return the usage of the heaviest keys, and the sum of the others for each model."""
-        rows: UsageRows = defaultdict(Counter)
-        for began_at, step_rows in self._steps:
-            if self._context.now() - began_at < WINDOW_SECONDS:
-                for labels, row in step_rows.items():
-                    rows[labels].update(row)
+        rows: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+        for (key, model, field), count in self._recent.totals(self._context.now()).items():
+            rows[key, model][field] = count
         for stream in self._registry.streams.values():
             rows[stream.caller.principal.name, stream.job.request.model]["streams"] += 1
         heaviest_first = sorted(rows, key=lambda labels: rows[labels].total(), reverse=True)
