@@ -9,12 +9,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import struct
 import sys
 import time
-import zlib
 from typing import Any
 from urllib.parse import urlsplit
+
+from infctl.client.token_check import Received
+from infctl.sdk.errors import Unreachable
+from infctl.sdk.events import Event, Reader
 
 
 def ask(host: str, body: dict[str, Any], **headers: str) -> bytes:
@@ -25,17 +27,16 @@ def ask(host: str, body: dict[str, Any], **headers: str) -> bytes:
     return f"{head}content-length: {len(raw)}\r\nconnection: close\r\n\r\n".encode() + raw
 
 
-class StreamClient:
+class StreamClient(Received):
     """One stream: `ids` as received, `times` one for each frame that carried tokens (monotonic seconds)."""
 
     def __init__(self, request: bytes, notify: Any) -> None:
+        super().__init__()
         self.request = request
         self.notify = notify
         self.id = ""
-        self.ids: list[int] = []
         self.times: list[float] = []
         self.counts: list[int] = []
-        self.faults: list[str] = []
         self.finish = ""
         self.done = False
 
@@ -48,45 +49,34 @@ class StreamClient:
                 self.faults.append(head.partition("\r\n")[0])
                 return
             self.id = head.partition("x-infctl-request-id: ")[2].partition("\r\n")[0]
-            pending = b""
+            events = Reader()
             while True:
                 size = int(await reader.readline(), 16)
                 chunk = await reader.readexactly(size + 2)
                 if not size:
                     return
-                pending += chunk[:-2]
-                blocks = pending.split(b"\n\n")
-                pending = blocks.pop()
                 now = time.monotonic()
-                for block in blocks:
-                    self.read_event(block, now)
-        except (asyncio.IncompleteReadError, ConnectionError, ValueError) as error:
+                for event in events.feed(chunk[:-2]):
+                    self.on_event(event, now)
+        except (asyncio.IncompleteReadError, ConnectionError, ValueError, Unreachable) as error:
             self.faults.append(f"cut: {error}")
         finally:
             writer.close()
 
-    def read_event(self, block: bytes, now: float) -> None:
-        for line in block.split(b"\n"):
-            if line == b"data: [DONE]":
-                self.done = True
-            elif line.startswith(b"data: "):
-                frame = json.loads(line[6:])
-                if "error" in frame:
-                    self.faults.append(frame["error"]["message"])
-                    continue
-                for choice in frame["choices"]:
-                    new_ids = choice.get("token_ids") or []
-                    self.finish = choice["finish_reason"] or self.finish
-                    if new_ids:
-                        self.ids += new_ids
-                        self.times.append(now)
-                        self.counts.append(len(new_ids))
-            elif line.startswith(b"id: "):
-                position, _, digest = line[4:].partition(b"-")
-                if int(position) != len(self.ids):
-                    self.faults.append(f"position {int(position)} with {len(self.ids)} ids")
-                elif int(digest, 16) != zlib.crc32(struct.pack(f"<{len(self.ids)}I", *self.ids)):
-                    self.faults.append(f"digest at {int(position)}")
+    def on_event(self, event: Event, now: float) -> None:
+        if event.body is None:
+            self.done = True
+        elif "error" in event.body:
+            self.faults.append(event.body["error"]["message"])
+        else:
+            for choice in event.body["choices"]:
+                self.finish = choice["finish_reason"] or self.finish
+                if new_ids := choice.get("token_ids"):
+                    self.frame(new_ids, event.mark)
+                    self.times.append(now)
+                    self.counts.append(len(new_ids))
+                    if self.position != len(self.ids):
+                        self.faults.append(f"position {self.position} with {len(self.ids)} ids")
         self.notify()
 
 
@@ -112,7 +102,7 @@ async def run(args: argparse.Namespace) -> dict[str, Any]:
             "stream": True,
             "return_token_ids": True,
         }
-        raw = ask(url.netloc, body, x_infctl_group=args.group)
+        raw = ask(url.netloc, body, x_infctl_group=args.group, x_infctl_stream_ids="on")
         clients.append(StreamClient(raw, notify))
     async with asyncio.timeout(args.timeout):
         await asyncio.gather(*(client.run(url.hostname or "127.0.0.1", url.port or 80) for client in clients))

@@ -19,6 +19,8 @@ from typing import Any, TextIO
 import httpx
 
 from infctl.client.token_check import Received, compare
+from infctl.sdk.errors import Unreachable
+from infctl.sdk.events import Reader
 
 _READ_TIMEOUT_S = 120.0
 
@@ -79,27 +81,19 @@ class Witness:
                     text = (await response.aread()).decode(errors="replace")
                     return self._end(stream, f"status {response.status_code}: {text[:300]}")
                 self._emit(kind="opened", stream=stream, id=response.headers.get("x-infctl-request-id", ""))
-                data = ""
-                event_id = ""
-                async for line in response.aiter_lines():
+                reader = Reader()
+                async for data in response.aiter_bytes():
                     now = time.monotonic()
-                    if line.startswith("data:"):
-                        data = line[5:].strip()
-                    elif line.startswith("id:"):
-                        event_id = line[3:].strip()
-                    elif line == "" and data:
-                        if data == "[DONE]":
+                    for event in reader.feed(data):
+                        if (frame := event.body) is None:
                             done = True
+                        elif "error" in frame:
+                            return self._end(stream, str(frame["error"].get("message", frame["error"])))
                         else:
-                            frame = json.loads(data)
-                            if "error" in frame:
-                                return self._end(stream, str(frame["error"].get("message", frame["error"])))
                             choice = (frame.get("choices") or [{}])[0]
                             finish = choice.get("finish_reason") or finish
-                            self._on_frame(stream, choice, event_id, now)
-                        data = ""
-                        event_id = ""
-        except (httpx.HTTPError, ValueError) as error:
+                            self._on_frame(stream, choice, event.mark, now)
+        except (httpx.HTTPError, Unreachable) as error:
             return self._end(stream, f"{type(error).__name__}: {error}")
         if not done:
             return self._end(stream, "the stream ended without [DONE]")
