@@ -7,7 +7,7 @@ from typing import Any
 
 from infctl_engine.replay import Hooks, Original
 
-PROTECT_EVERY = 5.0  # seconds
+PROTECT_EVERY = 5.0  # seconds: each time touches files of every running request
 _KEYS_PER_PROMPT = 32
 
 _due_at = 0.0

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from infctl.domain.errors import RequestStoreUnavailable, StoreUnavailable
 from infctl.ports.store import Alive, Events, Interrupted, RangeResult, Relist, WatchEvent, WatchItem
 
-MIN_PAUSE = 0.2  # seconds
+MIN_PAUSE = 0.2  # seconds: a dashboard still looks live
 MAX_PAUSE = 10.0
 PAUSE_FACTOR = 4  # times the duration of a listing, so that a large store is listed less often
 

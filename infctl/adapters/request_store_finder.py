@@ -15,7 +15,7 @@ from infctl.ports.store import Store
 if TYPE_CHECKING:
     from infctl.adapters.valkey.store import ValkeyStore
 
-LOOKUP_INTERVAL = 2.0  # seconds
+LOOKUP_INTERVAL = 2.0  # seconds: as often as gateways publish their records
 
 
 class _Published(msgspec.Struct):

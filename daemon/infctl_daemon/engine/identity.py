@@ -25,7 +25,7 @@ _TEXT_CONFIGS = ("text_config", "llm_config", "language_config", "thinker_config
 _HEX = re.compile(r"[0-9a-f]{8,64}")
 
 LEGACY_CHEAP_UP_TO = 4 * 2**30  # bytes that the legacy revision may read when nobody is known to need it
-TOKENIZER_DEADLINE = 60.0  # seconds
+TOKENIZER_DEADLINE = 60.0  # seconds: its file may be on a slow network disk
 _TOKENIZE = """
 import json, sys
 from tokenizers import Tokenizer

@@ -120,10 +120,10 @@ from infctl_daemon.runtime.server_tls import ServerTls
 if TYPE_CHECKING:
     from infctl_daemon.runtime.otlp import OtlpExporter
 
-RECORD_TTL = 900.0
-LEASE_ROTATION = 60.0
+RECORD_TTL = 900.0  # long enough for an operator to inspect a stream that has ended
+LEASE_ROTATION = 60.0  # keeps leases small, and a record outlives its TTL by no more
 OLD_PEER_SECONDS = 10.0  # after its last report, a gateway of an older release counts as gone
-ADMIN_CONNECTIONS = 256
+ADMIN_CONNECTIONS = 256  # far more than scrapers and dashboards need, and few of the file descriptors
 
 
 class Components:

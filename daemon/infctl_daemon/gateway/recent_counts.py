@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Generic, TypeVar
 
-WINDOW = 60.0
+WINDOW = 60.0  # seconds; reports show rates per minute
 STEPS = 12  # parts of the window whose counts expire together
 Name = TypeVar("Name")
 

@@ -13,7 +13,7 @@ from infctl_daemon.gpu import subprocess_runner
 from infctl_daemon.proc.spawn import scrubbed_env
 
 TOOL = "nvidia-smi"
-DEADLINE = 120.0  # seconds
+DEADLINE = 120.0  # seconds: generous, because an interrupted reset may need a reboot
 MODE_DEADLINE = 10.0
 LONGEST = DEADLINE + 2 * MODE_DEADLINE
 

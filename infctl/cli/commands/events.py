@@ -81,7 +81,7 @@ async def _read_related_events(fault: str, cluster_flags: ClusterFlags) -> froze
     return frozenset(event["metadata"]["name"] for event in led_to(snapshot, related(snapshot, fault)))
 
 
-IMPACT_MAX_AGE_S = 3600.0  # seconds
+IMPACT_MAX_AGE_S = 3600.0  # older summaries would bury the current events
 
 
 def _build_filter(address: str, fault: str, related_events: frozenset[str], oldest: str) -> Callable[[Doc], bool]:

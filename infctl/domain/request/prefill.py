@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 CHUNK = 16384  # tokens: the most that engines prefill in one step
 MIN_SAMPLE_TOKENS = 1024  # tokens: below this the fixed cost of a step dominates
-MAX_STEP_SECONDS = 15.0
-SAFETY_FACTOR = 1.5
+MAX_STEP_SECONDS = 15.0  # so that a poor estimate cannot hide a frozen worker for long
+SAFETY_FACTOR = 1.5  # the rate is a mean, and a prompt's later chunks are slower
 
 
 @dataclass(frozen=True, slots=True)

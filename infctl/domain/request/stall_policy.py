@@ -13,8 +13,8 @@ from enum import Enum, auto
 SLOW_PREFILL = 200.0  # tokens a second, assumed for a worker whose rate has not been measured
 SLOWDOWN = 10.0  # a prefill on an overloaded machine may take this many times its estimate
 ORDINARY_WAIT = 0.1  # of the hang deadline, like the next two
-UNUSUAL_WAIT = 0.4
-LONGEST_WAIT = 0.6
+UNUSUAL_WAIT = 0.4  # longer, because it may stall the next worker too
+LONGEST_WAIT = 0.6  # still before the daemon ends the launch
 UNREACHABLE = 5.0  # stall times without an answer after which an engine is not waited for
 
 

@@ -12,16 +12,16 @@ from dataclasses import dataclass, replace
 from infctl.domain.request.replay import Sampling
 
 SLOW = 1.5  # a lower factor may be noise
-RECOVERED = 1.25
+RECOVERED = 1.25  # halfway back, so that the verdict does not flap
 SLOW_WITH_BATCH = 2.0  # from here on requests are better off at the peers, even if only the batch is to blame
 LIKE_LOAD = 1.5  # two loads within this factor are alike
 FIXED_COST_TOKENS = 4096  # a step's fixed time is at least that of attending to so many tokens
 MIN_SLOW_SAMPLES = 2  # one pause, such as a compile, falls into one sample
-MIN_SLOW_SECONDS = 0.5
-LASTING_SECONDS = 10.0
-FIRST_RETRY_SECONDS = 10.0
-MAX_RETRY_SECONDS = 160.0
-MIN_GAIN_SECONDS = 1.0
+MIN_SLOW_SECONDS = 0.5  # of decoding: ten steps or more
+LASTING_SECONDS = 10.0  # outlasts a compile or a burst of prefills
+FIRST_RETRY_SECONDS = 10.0  # a passing slowdown is over by then
+MAX_RETRY_SECONDS = 160.0  # a repaired worker is used again within three minutes
+MIN_GAIN_SECONDS = 1.0  # a client would not notice less
 PREFILL_WEIGHT = 2.0  # a replay's prefill also pauses the streams of its new worker
 
 

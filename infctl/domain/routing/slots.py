@@ -12,11 +12,11 @@ from infctl.domain.request.prefill import CHUNK
 # A slot stays empty for about this long between a stream's last token and the arrival of the next request.
 REFILL_STEPS = 1.5
 REFILL_SECONDS = 0.01
-NEGLIGIBLE_IDLE_SHARE = 0.04
-PREFILL_AHEAD_SECONDS = 1.0
-MIN_PREFILL_AHEAD_TOKENS = 4096
+NEGLIGIBLE_IDLE_SHARE = 0.04  # not worth a request in the engine's queue, where priorities do not apply
+PREFILL_AHEAD_SECONDS = 1.0  # work until the next load report
+MIN_PREFILL_AHEAD_TOKENS = 4096  # smaller steps would leave a GPU partly idle
 RESERVED_OUTPUT_TOKENS = 4096  # the most that SGLang sets aside for a request's output
-DECODING_PER_WAITING = 8
+DECODING_PER_WAITING = 8  # a few may wait, to use the KV of requests that stop early
 
 
 class MeanStream(NamedTuple):

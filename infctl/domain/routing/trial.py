@@ -12,10 +12,10 @@ from infctl.domain.routing.policies.cache_aware import ASSUMED_RATE, Prompt
 MAX_LEAD = 20.0
 MOVING_SHARE = 0.25  # of the time that a new group may spend on prefilling the prompts that were moved to it
 MIN_SAMPLES = 5  # answers in a minute by which a group can be judged
-SAMPLES_AFTER_FAILURE = 20
-MIN_FAILURES = 5
-FAILING_SHARE = 0.25
-PROBE_TOKENS = 16
+SAMPLES_AFTER_FAILURE = 20  # enough for `MIN_FAILURES` at `FAILING_SHARE`
+MIN_FAILURES = 5  # more than the attempts of one bad request
+FAILING_SHARE = 0.25  # far above what a healthy group shows
+PROBE_TOKENS = 16  # enough for an ITL, and under a second
 PROBE_INTERVAL = 10.0  # keeps `MIN_SAMPLES` within the last minute
 PROBED_GROUPS = 2  # of the new ones, and as many old ones to compare them with
 WATCH_FOR = 600.0  # seconds after a rollout in which failures still revert it

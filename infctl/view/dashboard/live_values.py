@@ -12,7 +12,7 @@ from infctl.view.documents.build import Doc
 from infctl.view.gpu.sample import LiveGpus
 from infctl.view.state.snapshot import Snapshot
 
-MAX_AGE_SECONDS = 5.0  # seconds
+MAX_AGE_SECONDS = 5.0  # seconds: a few missed polls
 
 
 @dataclass(frozen=True, slots=True)

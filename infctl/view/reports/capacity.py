@@ -26,7 +26,7 @@ from infctl.view.state.labels import nodes_with
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.migration import migration_options
 
-WITHIN = 10.0  # seconds
+WITHIN = 10.0  # seconds of pause that a person reading an answer still sits out
 
 
 class ShareView(View, frozen=True, kw_only=True):

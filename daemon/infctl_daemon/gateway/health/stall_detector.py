@@ -14,7 +14,7 @@ from infctl.domain.request.stall import StallVerdict, WorkerActivity
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 
-TICK_SECONDS = 0.25
+TICK_SECONDS = 0.25  # an eighth of the default stall time
 LATE_SECONDS = 1.0  # aiohttp may round a timeout up by this much; beyond it, our own loop has stalled
 
 

@@ -22,7 +22,7 @@ from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
-TICK_SECONDS = 0.5
+TICK_SECONDS = 0.5  # half the interval of load polls, so that none is missed
 MAX_POLLS = 4  # in one tick
 MAX_MOVES = 8  # streams considered in one tick
 MAX_QUEUED_SECONDS = 0.5  # of prefill on a target, so that few moves are under way if the straggler recovers

@@ -29,10 +29,10 @@ DEFAULT_SHARE = 0.25  # of the total
 OVERDRAFT = 1.25  # work that has started may use this much of either limit
 COMPACT_ABOVE = 0.4  # of the total
 KEY_BYTES = 200  # for a value's key and metadata
-PRECISION = 256
-EXPIRY_STEP = 30  # seconds
-MIN_INTERVAL = 0.1
-MAX_INTERVAL = 2.0
+PRECISION = 256  # even 32 workers then overlook only an eighth of a share
+EXPIRY_STEP = 30  # seconds; an hour of retention then needs only 120 counts
+MIN_INTERVAL = 0.1  # bounds the writes that a flood causes
+MAX_INTERVAL = 2.0  # so that freed space shows within a client's retry
 log = structlog.get_logger()
 
 

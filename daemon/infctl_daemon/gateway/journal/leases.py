@@ -19,8 +19,8 @@ from infctl.ports.request_store import RequestStore
 from infctl.store.lease_keeper import LeaseKeeper
 
 log = structlog.get_logger()
-RETRY_SECONDS = 0.5
-KEYS_PER_LEASE = 128
+RETRY_SECONDS = 0.5  # several tries fit into a lease's TTL
+KEYS_PER_LEASE = 128  # with so few, etcd's check of roles costs about 1 %
 
 
 class HeldLease:

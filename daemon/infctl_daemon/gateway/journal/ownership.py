@@ -20,8 +20,8 @@ from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
-TICK_SECONDS = 0.5
-CHECK_TIMEOUT = 2.0
+TICK_SECONDS = 0.5  # well below a lease's TTL, after which streams can be taken over
+CHECK_TIMEOUT = 2.0  # streams pause meanwhile, so no longer than an etcd election
 log = structlog.get_logger()
 
 

@@ -24,7 +24,7 @@ from infctl_daemon.gateway.streams.request_registry import ClientRequest, Reques
 from infctl_daemon.gateway.streams.stream import Stream
 
 RENEW_AFTER = 420.0  # seconds; less than half of the lease, which leaves time for an outage
-CHECK_INTERVAL = 1.0
+CHECK_INTERVAL = 1.0  # after a loss of data, streams cannot be taken over for this long
 # Every gateway process writes to a restarted store at once, on the loop that carries its tokens.
 BYTES_PER_SECOND = 16 << 20
 MIN_WRITE_BYTES = 4096  # what a smaller write counts as, so there are at most 4,096 a second

@@ -20,7 +20,7 @@ from infctl.store.records.streams import PromptRecord, ResponseRecord, SplitReco
 
 BLOCK_BYTES = 7800  # with its key, it fills two of etcd's pages
 BLOCK_IDS = BLOCK_BYTES // 4
-MIN_FIELD_BYTES = 2000
+MIN_FIELD_BYTES = 2000  # ten times what a block's own key costs
 IDS = "ids"
 REST = ""  # the path of what remains of a record
 FIELDS = (

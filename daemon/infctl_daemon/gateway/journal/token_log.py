@@ -42,8 +42,8 @@ FLUSH_BATCH = 250  # streams per loop iteration: more delay frames, fewer need m
 WRITES_PER_SECOND = 1000  # etcd takes about 50,000 from all gateways, and stores each until compaction
 SYNC_TIMEOUT = 120.0  # for the last write of a finished sync stream; as long as a client has to resume it by default
 SWEEP_BATCH = 40  # requests deleted per transaction, with three operations each
-RETRY_SECONDS = 0.5
-SETTLE_TIMEOUT = 3.0
+RETRY_SECONDS = 0.5  # as often as a lost lease is asked for
+SETTLE_TIMEOUT = 3.0  # outlasts an etcd election
 log = structlog.get_logger()
 
 

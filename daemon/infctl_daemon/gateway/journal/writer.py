@@ -29,7 +29,7 @@ MAX_CONCURRENT = 8  # transactions; concurrent calls share most of their overhea
 MAX_BYTES = 1_000_000  # of values per transaction; etcd's limit is 1.5 MiB including overhead
 GATHER_SECONDS = 0.005  # to collect a batch
 IDLE_GATHER_SECONDS = 0.015  # the same if no caller is waiting
-MAX_PENDING = 20_000
+MAX_PENDING = 20_000  # values; bounds the memory of an outage, far above one process's streams
 PARK_SECONDS = 0.5  # as often as the shards are checked
 log = structlog.get_logger()
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from infctl_daemon.gateway.errors import ClientError, invalid
 
-MAX_NAMES = 16
+MAX_NAMES = 16  # they go into a header, whose size proxies limit
 _HEADER_SAFE = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 

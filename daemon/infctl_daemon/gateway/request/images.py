@@ -24,7 +24,7 @@ from infctl_daemon.gateway.request.media import MAX_URL, MEDIA_FIELDS, find_allo
 
 # Not all that Pillow knows: for some, such as EPS, it starts another program.
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF", "JPEG2000", "PPM")
-MAX_REDIRECTS = 3
+MAX_REDIRECTS = 3  # enough for a short link, a change to https and a CDN
 DECODER_THREADS = 2  # threads; each holds one image's pixels
 MAX_REMEMBERED_IMAGES = 4096  # images that were decoded: each turn of a conversation repeats the earlier ones
 _HEIF_BRANDS = (b"ftypheic", b"ftypheix", b"ftypmif1")

@@ -33,7 +33,7 @@ from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from infctl_daemon.gateway.streams.request_registry import IdempotencyBinding
 from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
-START_TIMEOUT = 3.0
+START_TIMEOUT = 3.0  # outlasts an etcd election
 LEASE_POLL_SECONDS = 0.05  # about as long as a grant takes
 log = structlog.get_logger()
 

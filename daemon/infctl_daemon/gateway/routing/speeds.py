@@ -15,10 +15,10 @@ from infctl.domain.routing.decode_speed import FIRST_RETRY_SECONDS, SLOW, Slowne
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 
-MIN_STEPS = 2
+MIN_STEPS = 2  # a single step may have begun before the sample
 MAX_SAMPLE_SECONDS = 10.0  # of a longer span we do not know the context lengths
 MIN_DECODE_SHARE = 0.25  # of the steps' time; if prefills may have taken more of it, the rest is too uncertain
-MAX_PEERS = 5
+MAX_PEERS = 5  # enough for a median that two slow peers do not move
 MAX_SAMPLES = 12  # for each launch
 STRAGGLER_TTL_SECONDS = 600.0  # without a sample that confirms it or ends it
 

@@ -42,7 +42,7 @@ from infctl_daemon.runtime.log import record_fields
 log = structlog.get_logger()
 Args = TypeVarTuple("Args")
 MAX_FAULTS = 4096  # only bounds memory: four faults on each of 1,000 nodes
-MAX_LAUNCHES = 1024
+MAX_LAUNCHES = 1024  # bounds memory as launches come and go; the oldest is forgotten
 UNREGISTERED_GRACE = 20.0  # two default lease TTLs
 
 

@@ -32,8 +32,8 @@ from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.log import error_fields, record_fields
 
 log = structlog.get_logger()
-FIRST_RETRY_SECONDS = 0.2
-MAX_RETRY_SECONDS = 5.0
+FIRST_RETRY_SECONDS = 0.2  # another member usually answers at once
+MAX_RETRY_SECONDS = 5.0  # bounds how stale the table stays after an outage
 SNAPSHOT_AFTER = 0.5  # seconds that a start waits for etcd before it uses the snapshot
 
 

@@ -29,7 +29,7 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
-LISTED_POLL_SECONDS = 0.05
+LISTED_POLL_SECONDS = 0.05  # adds to the TTFT only of a gateway's first requests
 FORECAST_TTL_SECONDS = 0.1  # so that hundreds of waiting requests share one
 CATCH_UP_SECONDS = 5.0  # after a pause, watches may time out (2 s) and reconnect before they deliver their backlog
 _CATCHING_UP = Forecast(Prospect.COMING, "this gateway was paused, and is catching up", math.inf, sys.maxsize)

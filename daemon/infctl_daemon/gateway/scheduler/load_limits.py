@@ -36,7 +36,7 @@ from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 
 log = structlog.get_logger()
-TICK_SECONDS = 1.0
+TICK_SECONDS = 1.0  # limits change over minutes
 MAX_LAUNCHES = 32  # in a record; enough that a few poison requests do not explain them all
 SUSTAINED_TICKS = 5  # longer than a peer's report may be old, and than a crash takes to be noticed
 

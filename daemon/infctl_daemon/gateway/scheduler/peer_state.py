@@ -20,7 +20,7 @@ from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 
 log = structlog.get_logger()
-MAX_PEERS = 1024
+MAX_PEERS = 1024  # 32 gateways with the most workers
 
 
 class PeerState:

@@ -32,7 +32,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 NOTICE_WAIT = 1.0  # seconds that a marked stream waits for the fault notice
 PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of the same exit
-TRIAL_CHECK_INTERVAL = 0.05
+TRIAL_CHECK_INTERVAL = 0.05  # about one decode step, since an engine idles meanwhile
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
 NOT_REPLAYED = "the only replica crashed as this request began, and this caller has recently sent one that crashes it"

@@ -28,7 +28,7 @@ TOLERATED_CPU_SECONDS = 10.0  # enough for a burst of a thousand chats
 MARGIN_CPU_SECONDS = 1.0  # so that a lasting overload is not tolerated again after each probe that is on time
 STUCK_SECONDS = 10.0  # half the time after which the supervisor or systemd kills a silent process
 STUCK_CPU_SECONDS = 1.0  # with less, the process was paused and not busy
-LOG_SECONDS = 60.0
+LOG_SECONDS = 60.0  # an overloaded process must not log each refusal
 log = structlog.get_logger()
 
 

@@ -22,8 +22,8 @@ from infctl_daemon.gateway.streams.abort import ACTOR, Abort, Arrival
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
-MAX_ENDED = 4096
-MAX_BYTES = 64 * 1024 * 1024
+MAX_ENDED = 4096  # several times the streams that one process runs, which may all end at once
+MAX_BYTES = 64 * 1024 * 1024  # about half of a busy gateway's other memory
 BYTES_PER_TOKEN = 48  # bytes of memory per id, in its two lists
 
 

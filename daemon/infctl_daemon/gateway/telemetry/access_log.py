@@ -13,9 +13,9 @@ from pathlib import Path
 
 import structlog
 
-FLUSH_SECONDS = 0.25
-CLOSE_SECONDS = 1.0
-MAX_QUEUED_LINES = 20_000
+FLUSH_SECONDS = 0.25  # `tail -f` still looks live
+CLOSE_SECONDS = 1.0  # a hung disk must not delay a restart
+MAX_QUEUED_LINES = 20_000  # about 10 MB while the disk hangs
 log = structlog.get_logger()
 
 

@@ -11,7 +11,7 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 
-WINDOW = 60.0  # seconds
+WINDOW = 60.0  # seconds, like the counts that are reported with it
 SAMPLES = 128  # per launch
 RATE_SECONDS = 2.0  # minimum seconds over which throughput is measured
 

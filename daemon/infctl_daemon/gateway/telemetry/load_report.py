@@ -26,7 +26,7 @@ JUST_SENT_SECONDS = 1.0  # seconds for which a request without a token is not ye
 _WORKER_ERRORS = (ErrorType.UNAVAILABLE, ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
 DECAY_SECONDS = 60.0  # seconds after which a request counts for a third
 NEW_LAUNCH_SECONDS = 5.0  # in which we fetch and load its tokenizer, so that it is no fault to leave it out
-MAX_LAUNCHES = 4096
+MAX_LAUNCHES = 4096  # more than one gateway uses before their hits have decayed
 
 
 class Hits(NamedTuple):

@@ -14,7 +14,7 @@ from infctl_daemon.gateway.streams.history import AttemptRecord
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
-MAX_ENDED = 1024
+MAX_ENDED = 1024  # about as many as one process runs at once
 
 
 class StreamInfoCache(StreamObserver):

@@ -33,7 +33,7 @@ from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker, is_
 from infctl_daemon.runtime.log import is_enabled, record_fields
 
 log = structlog.get_logger()
-LINES_PER_ITERATION = 32
+LINES_PER_ITERATION = 32  # so that logging a crash does not delay its replays
 MAX_QUEUED_LINES = 10_000  # the oldest are dropped first
 _ACTIONS = {"stream.migrating": "replay", "stream.moving": "move", "stream.taken-over": "take-over"}
 # logged at debug level: these are frequent under overload, or the client's fault

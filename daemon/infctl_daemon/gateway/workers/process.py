@@ -23,7 +23,7 @@ from infctl_daemon.runtime import log as logging
 LATE_SECONDS = 1.0  # without a report, after which other workers get the new connections
 HUNG_SECONDS = 20  # and after which it is killed; as the unit's watchdog
 START_SECONDS = 60
-CROWDED_RATIO = 1.2
+CROWDED_RATIO = 1.2  # with the slack, chance alone seldom stops a worker's accepts
 CROWDED_SLACK = 4
 
 

@@ -26,7 +26,7 @@ from infctl_daemon.proc.state_file import write_durably
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 DAY_SECONDS = 86400.0
-SHUTDOWN_WAIT_SECONDS = 15.0  # seconds
+SHUTDOWN_WAIT_SECONDS = 15.0  # seconds: below systemd's stop timeout
 SETTLE_SECONDS = 2.0  # seconds for a stopped process to leave the driver's list
 
 
