@@ -16,6 +16,7 @@ from infctl.domain.request.replay import required
 from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.streams import DELTAS, MEDIA, STATEFUL, Prompt, PromptRecord
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.split_record import BLOCK_IDS
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch, multiply
 from infctl_daemon.gateway.request.prepared import PreparedRequest
@@ -69,7 +70,7 @@ def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *
     batch = prepared.batch
     jobs = prepared.jobs
     first, *further = [
-        Prompt(ids=list(job.prompt_ids), text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
+        Prompt(ids=_unpack(job.prompt_ids), text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
         for job in jobs[:: batch.per_prompt]
     ]
     surface = prepared.api
@@ -92,6 +93,14 @@ def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *
         sync=sync,
         trace=str(prepared.caller.trace or ""),
     )
+
+
+def _unpack(ids: Sequence[int]) -> list[int]:
+    """A long prompt's record is built in a thread, where one call for all ids would hold the GIL throughout."""
+    unpacked: list[int] = []
+    for start in range(0, len(ids), BLOCK_IDS):
+        unpacked += ids[start : start + BLOCK_IDS]
+    return unpacked
 
 
 def restore_jobs(prompt_record: PromptRecord, record: EndpointRecord) -> tuple[RequestBatch, list[GenerationJob]]:
