@@ -71,10 +71,10 @@ class LoadReport(StreamObserver):
     unpaired: Callable[[], set[str]]
     latency: LatencyTracker = field(default_factory=LatencyTracker)
     hits: CacheHits = field(default_factory=CacheHits)
-    attempts: RecentCounts = field(default_factory=RecentCounts)
-    failures: RecentCounts = field(default_factory=RecentCounts)
-    served: RecentCounts = field(default_factory=RecentCounts)
-    probes: RecentCounts = field(default_factory=RecentCounts)
+    attempts: RecentCounts[str] = field(default_factory=RecentCounts)
+    failures: RecentCounts[str] = field(default_factory=RecentCounts)
+    served: RecentCounts[str] = field(default_factory=RecentCounts)
+    probes: RecentCounts[str] = field(default_factory=RecentCounts)
     _avoided_since: dict[str, float] = field(default_factory=dict)
 
     def first_token(self, stream: Stream) -> None:
