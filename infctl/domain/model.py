@@ -92,6 +92,7 @@ class Endpoint:
     def queue(self) -> int:
         """How many requests without a first token one gateway may have here: its share of the engine's queue.
 
+        SGLang counts all simultaneous arrivals against that queue, however many running slots are free.
         Prefill and decode workers never reject for a full queue (SGLang 0.5.23).
         """
         has_limit = self.role is Role.UNIFIED and not self.task

@@ -62,14 +62,16 @@ def test_completion_words_are_current() -> None:
     assert text == Path(complete.WORDS).read_text()
 
 
-def test_the_manual_holds_every_page() -> None:
+def test_the_manual_lists_every_command() -> None:
     path = Path(__file__).parents[2] / "docs" / "reference" / "cli.md"
     head, mark, _ = path.read_text().partition("INFCTL_UPDATE_GOLDEN=1. -->\n")
-    sections = [
-        f"\n## `{' '.join(['infctl', *words])}`\n\n```\n{Path(pages.file_of(words)).read_text()}```\n"
-        for words, _, _ in all_commands()
+    rows = [
+        f"| [`{' '.join(words)}`](../../{Path(pages.file_of(words)).relative_to(path.parents[2])}) "
+        f"| {command.get_short_help_str(limit=200)} |\n"
+        for words, command, _ in all_commands()
+        if not isinstance(command, LazyGroup)
     ]
-    text = head + mark + "".join(sections)
+    text = head + mark + "\n| Command | Purpose |\n|---|---|\n" + "".join(rows)
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
         path.write_text(text)
     assert text == path.read_text()

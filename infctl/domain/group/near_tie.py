@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-TOLERANCE = 1.5  # in log probability; docs/concepts/health.md has the measurements
+TOLERANCE = 1.5  # in log probability; docs/performance.md has the measurements
 TOP_TOKENS = 20
 # A token within the tolerance is missed in this many draws of another with a chance of (1 + e**-1.5) ** -64, 3e-6.
+# One with a margin of 4.5 passes half of the time.
 DRAWS_OF_LIKELIEST = 64
 
 
