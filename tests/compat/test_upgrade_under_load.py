@@ -147,7 +147,7 @@ async def kill_rank(cluster, group):
 async def apply_pool(cluster):
     template = {"engine": "sim", "modelPath": str(cluster.folder / "model"), "maxRunning": 16, "maxQueued": 16}
     template["engineArgs"] = ["--sim-recite", "--sim-decode-seconds=0.02"]
-    template["env"] = {"PYTHONPATH": cluster.env["PYTHONPATH"]}
+    template["env"] = {"PYTHONPATH": cluster.env["PYTHONPATH"], "PYTHONSAFEPATH": "1"}
     spec = {"model": "tiny", "replicas": 2, "template": template, "placement": {"useGpus": False, "maxPerNode": 1}}
     document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": "tiny"}, "spec": spec}
     (cluster.folder / "pool.yaml").write_text(json.dumps(document))
