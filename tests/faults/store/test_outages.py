@@ -78,6 +78,8 @@ async def test_frozen_etcd_restarts_and_fences_nothing(tmp_path: Path, seconds: 
                 rank.kill()
                 await until(lambda: not engines["a"].living, 15, "the daemon ended the wounded group by itself")
                 await asyncio.sleep(seconds * 2 / 3)
+                # The drain's permit ends with the lease, so after the thaw the group serves until it has a new one.
+                assert await _count_dispatched(cluster, before["c"].launch) == dispatched, "c got a new request"
             finally:
                 cluster.etcd.thaw()
             for _, task in [*doomed, *safe, drained]:
@@ -96,9 +98,6 @@ async def test_frozen_etcd_restarts_and_fences_nothing(tmp_path: Path, seconds: 
             await cluster.ready("a", "b", "d")
             await until(lambda: _has_hold_state(cluster, "c", "drained"), 30, "the drain came to its end")
             await cluster.nothing_left(engines["c"])
-            assert await _count_dispatched(cluster, before["c"].launch) == dispatched, (
-                "what is drained got a new request"
-            )
             served = load.served
             await until(lambda: load.served > served + 2 * rate, 20, "traffic goes on")
         assert load.failures == [] and load.served == load.sent > seconds * rate
