@@ -39,12 +39,12 @@ async def operator(tmp_path, request):
 
 @contextlib.asynccontextmanager
 async def traffic(operator, request, *, every, at_once=1):
-    """Send `request` regularly, whether or not earlier ones have ended. Yields the responses."""
+    """Send `request`, or what it returns, regularly, whether or not earlier ones have ended. Yields the responses."""
     responses = []
     await operator.cluster.settled()
 
     async def send():
-        responses.append(await watch(operator.cluster.url, request, timeout=600))
+        responses.append(await watch(operator.cluster.url, request() if callable(request) else request, timeout=600))
 
     async def keep_sending():
         while True:
@@ -179,10 +179,14 @@ async def test_template_that_every_client_crashes_is_reverted_late(operator):
     await operator.roll_out()
     operator.template["engineArgs"] = ["--sim-poison-token", str(POISON)]
     await operator.roll_out()
-    request = body([5, POISON, 6], 3)
-    async with traffic(operator, request, every=2):
+    random = Random(1)
+
+    def make_request():  # one request that is sent again and again would be refused as poison instead
+        return body([5, POISON, *random.choices(range(20, 70), k=4)], 3)
+
+    async with traffic(operator, make_request, every=2):
         await operator.cluster.settled("reverted", timeout=400)
-    assert errors([await watch(operator.cluster.url, request)]) == []
+    assert errors([await watch(operator.cluster.url, make_request())]) == []
 
 
 @contextlib.asynccontextmanager

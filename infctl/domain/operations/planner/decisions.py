@@ -72,9 +72,10 @@ def _assign_blame(rollout: Assessment) -> PoolStatus | None:
     if rollout.is_judged or not rollout.on_trial:
         groups += rollout.new
     excused = host_failures.find_shared_outage(rollout.status, groups, rollout.context.timers)
-    suspects = rollout.pool.poison.suspects
-    excused |= host_failures.find_crashed_by_requests(rollout.status, groups, suspects, rollout.context.timers)
     start_failures = list(find_start_failures(groups, rollout.context.timers))
+    failing = [failure.groups[0] for failure in start_failures]
+    suspects = rollout.pool.poison.suspects
+    excused |= host_failures.find_crashed_by_requests(rollout.status, failing, suspects, rollout.context.timers)
     regressions = [*start_failures, *rollout.regressions]
     status = rollout.status
     given_up = set()

@@ -9,7 +9,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 
 from infctl.domain.group.restart import MAX_RETRY
-from infctl.domain.group.state import Phase
+from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.operations.planner.availability import PARTNER
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.history import role_specs
@@ -96,14 +96,17 @@ def find_shared_outage(status: PoolStatus, groups: Sequence[Group], timers: Time
 
 
 def find_crashed_by_requests(status: PoolStatus, groups: Sequence[Group], suspects: int, timers: Timers) -> set[str]:
-    """Return the groups that have just failed while requests are suspected of crashing the pool's engines."""
+    """Return those of the failing groups that wait, because requests are suspected of crashing the pool's engines.
+
+    A trial may crash each launch before we see it ready, which looks like a group that cannot start.
+    """
     excused = set()
     for group in groups:
         key = ("failed among suspects", group.name)
         is_suspected = suspects > 0 or timers.recall(key, False)
-        if is_suspected and group.phase == Phase.FAILED and group.template_hash == status.stable:
+        if is_suspected and group.template_hash == status.stable:
             timers.remember(key, True)
-            if timers.age("waits for a verdict", group.name) < SUSPECT_WAIT:
+            if timers.total(("waits for a verdict", group.name), counts_now=group.phase not in ALIVE) < SUSPECT_WAIT:
                 excused.add(group.name)
     return excused
 

@@ -277,6 +277,18 @@ def test_a_host_is_not_blamed_at_once_while_requests_are_suspected(suspects):
     assert len(cluster.run(90).ready()) == 2
 
 
+@pytest.mark.parametrize("suspects", [0, 1])
+def test_trials_that_crash_each_new_launch_blame_no_host(suspects):
+    """Each launch is ready too briefly for the controller to see it."""
+    cluster = running(role(2), "abc")
+    cluster.pools["chat"] = replace(cluster.pools["chat"], poison=PoisonCounts(suspects))
+    cluster.load_ticks = 1000
+    for restarts in range(4):
+        cluster.set_group("chat-0", ready=False, phase="loading", restarts=restarts)
+        cluster.run(10)
+    assert bool(cluster.run(200).status.host_failures) == (not suspects)
+
+
 def test_a_new_leader_still_avoids_a_bad_host():
     cluster = running(role(1), "ab", 4)
     cluster.bad_hosts = {"b"}
