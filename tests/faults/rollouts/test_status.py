@@ -19,7 +19,7 @@ from tests.support.store.etcd import BINARIES
 pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
 
 
-async def wait_for_status(cluster: TemplatedCluster, pattern: str, timeout: float = 60.0) -> str:
+async def wait_for_status(cluster: TemplatedCluster, pattern: str) -> str:
     """Wait for the pool's message to match, and return what the command prints."""
 
     async def matches() -> bool:
@@ -27,7 +27,7 @@ async def wait_for_status(cluster: TemplatedCluster, pattern: str, timeout: floa
         return bool(status and re.search(pattern, status.message))
 
     try:
-        await until(matches, timeout, pattern, every=0.1)
+        await until(matches, 60, pattern, every=0.1)
     except AssertionError as error:
         raise AssertionError(f"{error}: {(await cluster.pool_status()).message}") from None
     _, out, err = await cluster.cli("rollout", "status", "pool/tiny", "--timeout", "1s")
@@ -61,11 +61,13 @@ async def test_gated_model_after_the_token_is_added(
             (tmp_path / "token").write_text(hub.token)
             if is_restarted:
                 assert (await cluster.cli("restart", last_group, "--yes", "--detach"))[0] == 0
-            assert "no token" not in await wait_for_status(cluster, r"of \d+ MB", 60 if is_restarted else 400)
-            hub.flowing.set()
-            await cluster.settled()
-            # a restart on one host says nothing about the other's token, so that host's back-off runs its five minutes
-            await wait_until_clean(cluster, allow=["avoids node/n1"] if is_restarted and nodes > 1 else [])
+                assert "no token" not in await wait_for_status(cluster, r"of \d+ MB")
+            hub.flowing.set()  # without a restart, the daemons fetch the weights before a group's next try
+            (group,) = (await cluster.settled(timeout=400)).values()
+            # A launch on one host says nothing about the other's token, so that host's back-off runs its five minutes.
+            await wait_until_clean(
+                cluster, allow=[f"avoids node/{node}" for node in cluster.daemons if node != group.node]
+            )
 
 
 async def test_status_names_the_drain_that_uses_the_budget(tmp_path: Path) -> None:
