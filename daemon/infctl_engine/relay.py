@@ -23,16 +23,24 @@ def list_client_routes(app: Any) -> list[str]:
 
     Those with a path parameter are left out: it names something that only one engine has.
     """
+    routes: set[str] = set()
+    for path, route, level in _list_auth_levels(app):
+        if level == "normal" and "{" not in path and not path.startswith("/infctl/"):
+            routes.update(f"{method} {path}" for method in getattr(route, "methods", None) or () if method != "HEAD")
+    return sorted(routes)
+
+
+def _list_auth_levels(app: Any) -> list[tuple[str, Any, str]]:
+    """Return each route with its path and level. SGLang 1.0 has a table of levels, and 0.5 marks the admin handlers."""
     try:
         from sglang.srt.utils.auth import AUTH_LEVELS, _iter_leaf_routes
     except ImportError:
-        return []
-    routes: set[str] = set()
-    for prefix, route in _iter_leaf_routes(app.router.routes):
-        path = prefix + route.path
-        if AUTH_LEVELS.get(path, "normal") == "normal" and "{" not in path and not path.startswith("/infctl/"):
-            routes.update(f"{method} {path}" for method in getattr(route, "methods", None) or () if method != "HEAD")
-    return sorted(routes)
+        routes = [route for route in app.router.routes if hasattr(route, "endpoint")]
+        if not any(hasattr(route.endpoint, "_auth_level") for route in routes):
+            return []
+        return [(route.path, route, getattr(route.endpoint, "_auth_level", "normal")) for route in routes]
+    paths = [(prefix + route.path, route) for prefix, route in _iter_leaf_routes(app.router.routes)]
+    return [(path, route, AUTH_LEVELS.get(path, "normal")) for path, route in paths]
 
 
 class Exchange:

@@ -41,8 +41,8 @@ def missing(actual, expected, skip, path=""):
     elif isinstance(expected, list) and isinstance(actual, list) and len(actual) == len(expected):
         for number, pair in enumerate(zip(actual, expected, strict=True)):
             yield from missing(*pair, skip, f"{path}[{number}]")
-    elif expected is None and path.endswith("prompt_tokens_details"):
-        return
+    elif expected is None and path.endswith(("prompt_tokens_details", "completion_tokens_details")):
+        return  # the gateway always has both, and SGLang 0.5 leaves the second empty
     elif actual != (pytest.approx(expected, abs=0.01) if isinstance(expected, float) else expected):
         yield f"{path} is {actual!r:.200}, not {expected!r:.200}"
 

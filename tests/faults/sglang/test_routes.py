@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from infctl.domain.engine.flags import value_of
-from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang_1
+from tests.support.engines.real_engine import SGLANG_PYTHON
 from tests.support.not_served import has_reason
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
@@ -33,7 +33,6 @@ EXAMPLES = [
 
 @pytest.fixture
 def gateway(smollm):
-    need_sglang_1()  # 0.5 does not list its routes for clients
     with httpx.Client(base_url=smollm.url, trust_env=False, timeout=300) as http:
         yield http
 
@@ -41,7 +40,6 @@ def gateway(smollm):
 @pytest.fixture
 def engine(smollm):
     """The first group's engine, with the key that relayed requests carry."""
-    need_sglang_1()
     argv = psutil.Process(smollm.groups()["smollm2-0"]["pid"]).cmdline()
     key = yaml.safe_load(Path(value_of(argv, "--config")).read_text())["api-key"]
     url = f"http://127.0.0.1:{value_of(argv, '--port')}"
@@ -58,7 +56,8 @@ def list_routes(engine):
     """The schema lacks hidden routes and WebSockets, and the table of levels also has those of other servers."""
     routes = routes_of(engine.get("/openapi.json").json())
     source = next(Path(SGLANG_PYTHON).parents[1].glob("lib/*/site-packages/sglang/srt"))
-    for path in json.loads((source / "utils/auth_levels.json").read_text()):
+    levels = source / "utils/auth_levels.json"  # since 1.0
+    for path in json.loads(levels.read_text()) if levels.exists() else ():
         if "{" not in path and (allowed := engine.options(path).headers.get("allow")):
             routes |= {(method, path) for method in allowed.split(", ")}
     sockets = re.findall(r'\.websocket\("(.+?)"', (source / "entrypoints/http_server.py").read_text())
@@ -140,7 +139,7 @@ def test_bad_bodies_are_refused_and_hurt_no_engine(smollm, gateway, tmp_path):
 
 
 def test_the_client_key_opens_no_admin_route(engine):
-    assert engine.get("/checkpoint/status").status_code == 401
+    assert engine.get("/list_external_corpora").status_code == 401
     listed = engine.get("/infctl/routes").json()
     assert "POST /v1/score" in listed
     assert not [route for route in listed if re.search("infctl|weight|flush|abort", route)]
