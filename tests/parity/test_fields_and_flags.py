@@ -24,6 +24,7 @@ from infctl_daemon.gateway.upstream.request import cache_salt
 from tests.conformance.bodies import CHAT, COMPLETION, GENERATE, SMALLEST, params
 from tests.conformance.test_gateway_fields import NOT_COMPARED, missing, outcome
 from tests.parity.families import END, QWEN_3
+from tests.support.engines.real_engine import is_sglang_0
 from tests.support.engines.sglang_source import MODELS, PROTOCOL, fields_of, read_source
 from tests.support.not_served import has_reason, patterns
 
@@ -177,7 +178,8 @@ async def test_flags_and_headers_do_what_they_do_in_sglang(rig):
     headers = {"x-labels": '{"team": "a", "other": "b"}', "x-sgl-routing-key": "k"}
     for route in (CHAT, COMPLETION):
         for fields in ({}, {"stream": True}, {"stream": True, "stream_options": {"include_usage": False}}):
-            assert await sides.differences(route, fields, headers) == [], (route, fields)
+            expected = [".usage is missing"] if is_sglang_0() and "stream_options" in fields else []  # 0.5 ignores it
+            assert await sides.differences(route, fields, headers) == expected, (route, fields)
             response, _ = await sides.post(sides.gateway, route, fields)
             assert ("total_tokens" in response.text) == ("stream_options" not in fields)
     assert await sides.differences(CHAT, {"chat_template_kwargs": {"chat_template": "{{ thinking }}"}}) == []

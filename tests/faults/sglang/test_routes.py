@@ -25,7 +25,7 @@ EXAMPLES = [
     ("/api/chat", OLLAMA | {"messages": MESSAGES, "stream": False}),
     ("/api/generate", OLLAMA | {"prompt": PROMPT, "stream": False}),
     ("/invocations", {"messages": MESSAGES, "temperature": 0, "max_tokens": 3}),
-    ("/invocations", {"prompt": PROMPT, "temperature": 0, "max_tokens": 3, "stream": True}),
+    ("/invocations", {"messages": MESSAGES, "temperature": 0, "max_tokens": 3, "stream": True}),
     ("/vertex_generate", {"instances": [{"text": PROMPT}], "parameters": {"sampling_params": GREEDY}}),
     ("/separate_reasoning", {"text": "<think>a</think>b", "reasoning_parser": "qwen3"}),
 ]
@@ -122,7 +122,7 @@ def test_bad_bodies_are_refused_and_hurt_no_engine(smollm, gateway, tmp_path):
     flat = {"return_logprob": True, "top_logprobs_num": 2, "return_flat_raw_output_top_logprobs": True}
     for path, body, problem in [
         ("/v1/score", SCORE | {"query": [10**9], "items": [[1]]}, "vocabulary"),
-        ("/invocations", {"prompt": [-1]}, "vocabulary"),
+        ("/invocations", {"messages": MESSAGES, "input_ids": [-1]}, "vocabulary"),
         ("/invocations", {"messages": [{"role": "user", "content": [image]}]}, "media_not_allowed"),
         ("/vertex_generate", {"instances": [{"input_ids": [10**9]}]}, "vocabulary"),
         ("/v1/score", SCORE | {"query": "", "items": [""]}, "empty"),
@@ -149,9 +149,9 @@ def test_a_client_that_leaves_frees_the_engine(gateway, engine):
     def count_running():
         return engine.get("/v1/loads").json()["loads"][0]["num_running_reqs"]
 
-    body = {"prompt": PROMPT, "temperature": 0, "max_tokens": 4000, "ignore_eos": True, "stream": True}
+    body = {"messages": MESSAGES, "temperature": 0, "max_tokens": 4000, "ignore_eos": True, "stream": True}
     with gateway.stream("POST", "/invocations", json=body, headers={"x-infctl-group": "smollm2-0"}) as response:
-        assert any(count_running() for _ in response.iter_lines())
+        assert any(count_running() for _ in response.raise_for_status().iter_lines())
     deadline = time.monotonic() + 30
     while count_running():
         assert time.monotonic() < deadline

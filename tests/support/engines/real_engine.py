@@ -25,10 +25,14 @@ def need_sglang() -> None:
     need("" if installed else "SGLang is not installed: run `make sglang`")
 
 
+def is_sglang_0() -> bool:
+    return any(SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang-0.*.dist-info"))
+
+
 def need_sglang_1() -> None:
     """As `need_sglang`, and skip the test on SGLang 0.5."""
     need_sglang()
-    if any(SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang-0.*.dist-info")):
+    if is_sglang_0():
         pytest.skip("needs SGLang 1.0")
 
 
