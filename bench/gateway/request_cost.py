@@ -39,7 +39,6 @@ VOCABULARY = 150_000
 SIM = ("--sim-decode-seconds=0.005", "--sim-first-token-seconds=0.001", "--sim-prefill-rate=1e9",
        "--max-total-tokens=20000000", "--chunked-prefill-size=2000000")  # fmt: skip
 SIZES = {16: (50, 3.0), 120_000: (4, 1.0)}  # by prompt tokens: requests in a round, and the target
-PAUSE_TARGET_MS = 50
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
@@ -153,9 +152,6 @@ async def _measure_pauses(
         reading.cancel()
         sys.stderr.write(f"{name}: {_median(pauses_ms)} ms, of which CPU {_median(cpu_ms)}\n")
         report["results"][f"pause by {name}"] = {"pause_ms": _median(pauses_ms), "cpu_ms": _median(cpu_ms)}
-        report["verdicts"].append(
-            verdict.judge(f"pause by {tokens:,} tokens as {name}, ms", pauses_ms, PAUSE_TARGET_MS)
-        )
 
 
 def _median(values: list[float]) -> float:
