@@ -20,6 +20,7 @@ from infctl_engine.relay_protocol import RelayRequest
 
 Generate = Callable[[Any], AsyncGenerator[Any, None]]
 CURRENT: ContextVar[Guard | None] = ContextVar("infctl_relay", default=None)
+MAX_BIAS = 1e30  # SGLang 1.0's own limit; a larger one overflows float32 on 0.5
 _INTEGERS = ("max_new_tokens", "min_new_tokens", "top_k", "n")
 
 
@@ -33,9 +34,8 @@ def install(manager: Any) -> None:
         return guard.run(manager, obj, lambda part: original(part, *args, **kwargs))
 
     def validate(obj: Any, input_ids: Any, *args: Any, **kwargs: Any) -> Any:
-        """Only now is it known whether a text has tokens. An empty prompt ends the scheduler."""
-        if CURRENT.get() is not None and (input_ids is None or len(input_ids) == 0):
-            raise ValueError("the prompt must not be empty")
+        if (guard := CURRENT.get()) is not None:
+            guard.check_prompt(obj, input_ids)
         return original_validate(obj, input_ids, *args, **kwargs)
 
     manager.generate_request = generate_request
@@ -71,6 +71,16 @@ class Guard:
         async with contextlib.aclosing(self._follow(inputs, generate)) as outputs:
             async for output in outputs:
                 yield output
+
+    def check_prompt(self, prompt: Any, input_ids: Any) -> None:
+        """Refuse what ends a scheduler, and shows only once a batch is split and tokenised. SGLang 0.5 checks none."""
+        if input_ids is None or len(input_ids) == 0:
+            raise ValueError("the prompt must not be empty")
+        ranges = (("top_logprobs_num", 0, self._request.vocab_size), ("logprob_start_len", -1, math.inf))
+        for name, lowest, highest in ranges:
+            value = getattr(prompt, name, None)
+            if value is not None and not (isinstance(value, int) and lowest <= value <= highest):
+                raise ValueError(f"{name} must be an integer in [{lowest}, {highest}]")
 
     def count_generated(self) -> int:
         """Return the output tokens so far, including those that the manager holds for a whole answer."""
@@ -189,6 +199,8 @@ def _check_sampling(sampling: dict[str, Any], request: RelayRequest, prompts: in
     bias = sampling.get("logit_bias") or {}
     if not isinstance(bias, dict) or not all(map(_is_number, bias.values())):
         raise ValueError("the values of logit_bias must be finite numbers")
+    if any(abs(value) > MAX_BIAS for value in bias.values()):
+        raise ValueError(f"the values of logit_bias must be at most {MAX_BIAS:g} in magnitude")
     for name, value in sampling.items():
         if isinstance(value, int | float) and not _is_number(value):
             raise ValueError(f"{name} must be a finite number of at most 64 bits")
