@@ -16,11 +16,11 @@ from typing import Any
 
 import msgspec
 
+from infctl_engine.protocol import MAX_BIAS
 from infctl_engine.relay_protocol import RelayRequest
 
 Generate = Callable[[Any], AsyncGenerator[Any, None]]
 CURRENT: ContextVar[Guard | None] = ContextVar("infctl_relay", default=None)
-MAX_BIAS = 1e30  # SGLang 1.0's own limit; a larger one overflows float32 on 0.5
 _INTEGERS = ("max_new_tokens", "min_new_tokens", "top_k", "n")
 
 
@@ -199,8 +199,8 @@ def _check_sampling(sampling: dict[str, Any], request: RelayRequest, prompts: in
     bias = sampling.get("logit_bias") or {}
     if not isinstance(bias, dict) or not all(map(_is_number, bias.values())):
         raise ValueError("the values of logit_bias must be finite numbers")
-    if any(abs(value) > MAX_BIAS for value in bias.values()):
-        raise ValueError(f"the values of logit_bias must be at most {MAX_BIAS:g} in magnitude")
+    if any(value > MAX_BIAS for value in bias.values()):
+        raise ValueError(f"the values of logit_bias must be at most {MAX_BIAS:g}")
     for name, value in sampling.items():
         if isinstance(value, int | float) and not _is_number(value):
             raise ValueError(f"{name} must be a finite number of at most 64 bits")

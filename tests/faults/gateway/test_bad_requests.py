@@ -52,6 +52,7 @@ HUGE = 10**9
         ({"max_tokens": "ten"}, 400, "invalid_request", "max_tokens"),
         ({"custom_logit_processor": "gASVAAAA"}, 400, "invalid_request", "custom_logit_processor"),
         ({"logit_bias": {str(HUGE): 1}}, 400, "invalid_request", "logit_bias"),
+        ({"logit_bias": {"5": 1e300}}, 400, "invalid_request", "logit_bias"),
         ({"n": 0}, 400, "invalid_request", "n"),
         ({"n": 129}, 400, "invalid_request", "n"),
         ({"prompt": ["x"] * 21, "n": 100}, 400, "invalid_request", "n"),

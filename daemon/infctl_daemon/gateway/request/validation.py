@@ -21,7 +21,7 @@ from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, multiply
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.request.prompt_scan import scan
-from infctl_engine.protocol import pack_ids
+from infctl_engine.protocol import MAX_BIAS, pack_ids
 
 _AFFECT_REPLAY_TOP = frozenset({"input_embeds", "image_data", "video_data", "audio_data", "session_params",
                                 "return_hidden_states", "lora_path", "max_thinking_tokens",
@@ -210,6 +210,8 @@ def _validate_bias(logit_bias: Any, vocab_size: int) -> tuple[tuple[int, float],
         bias = tuple((int(token), float(number)) for token, number in logit_bias.items())
     except (AttributeError, OverflowError, TypeError, ValueError):
         raise invalid("logit_bias must map token ids to numbers", "logit_bias") from None
-    if not all(0 <= token < vocab_size and isfinite(number) for token, number in bias):
-        raise invalid("logit_bias must map token ids in the vocabulary to finite numbers", "logit_bias")
+    if not all(0 <= token < vocab_size and isfinite(number) and number <= MAX_BIAS for token, number in bias):
+        raise invalid(
+            f"logit_bias must map token ids in the vocabulary to finite numbers up to {MAX_BIAS:g}", "logit_bias"
+        )
     return bias
