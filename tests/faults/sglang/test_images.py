@@ -107,6 +107,7 @@ async def test_placeholders_and_bad_images_hurt_no_worker(cluster, http):
 
 async def test_a_moved_chat_finds_its_slices_in_the_cache(cluster, http):
     """To the gateway a held stream is stalled, so it moves while its source is alive."""
+    need_sglang_1()  # 0.5 does not count its prefill steps
     parts = [part for seed in (7, 8, 9) for part in (text("the lease holds " * 60), image(picture(seed, (448, 448))))]
     body = chat([user(*parts)], return_token_ids=True, cache_salt="tenant", regex="[a-z ]{400}")
     whole = (await http.post(CHAT, json=body, headers={"x-infctl-group": "a"})).json()
