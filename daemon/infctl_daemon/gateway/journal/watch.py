@@ -10,10 +10,9 @@ import structlog
 
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
+from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from infctl_daemon.runtime.backoff import backoff
 
-FIRST_RETRY_SECONDS = 0.2  # another member usually answers at once
-MAX_RETRY_SECONDS = 5.0  # bounds how stale we stay after an outage
 log = structlog.get_logger()
 
 
