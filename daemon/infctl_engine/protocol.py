@@ -20,7 +20,7 @@ COMPLETION_PATH = "/infctl/completion"
 GENERATE_PATH = "/infctl/generate"
 COUNT_PATH = "/infctl/count"  # takes a generate request with media, and answers with the length of its prompt
 HOOKS_PATH = "/infctl/hooks"  # says, by capability, why its hooks cannot run
-MAX_BIAS = 1e30  # of a logit: SGLang 1.0's own limit. 0.5 has none, and lets a bias overflow float32
+MAX_BIAS = 3.4028235e38  # the largest float32; SGLang 0.5 lets a larger logit bias become infinite
 OPTIONS_FIELD = "infctl"  # of a generate request, which is otherwise SGLang's own
 
 # The types of an error frame, besides a refusal of the request.
