@@ -27,9 +27,10 @@ from infctl.store.stream_intents import PREPARE_TIMEOUT_SECONDS
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
-from infctl_daemon.gateway.journal.watch import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS, follow
+from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
