@@ -103,7 +103,8 @@ async def test_gateway_takeover(rig, family, journal):
         rig, engine, reference, IN_ARGUMENTS, apis=APIS_WITH_EVENT_IDS, url=url, headers=headers
     )
     for reply in replies:
-        await until(partial(cluster.stream, reply.response.headers["x-infctl-request-id"]), 30, "the stream is in etcd")
+        prompt_key = cluster.keys.prompt(reply.response.headers["x-infctl-request-id"])  # may follow the record
+        await until(partial(cluster.store.get, prompt_key), 30, "the request is journalled")
     cluster.processes[name].kill()
     cluster.processes[name].wait(30)
     await engine.hold_after(None)
