@@ -17,6 +17,7 @@ QUICK_TESTS := tests/test_smoke.py tests/unit tests/hygiene
 SLOW_TESTS := tests/drills tests/matrix tests/faults
 OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS) tests/soak,$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
 BY_FILE = -n $(JOBS) --dist loadfile --no-loadscope-reorder
+BY_GROUP = -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Cached bytecode makes later runs start seconds sooner.
@@ -77,8 +78,9 @@ test-long: $(STAMP) sglang mooncake root-tools podman slurm agents clients ## Ru
 	$(BIN)/infctl drill run freeze-etcd --fresh --engine sglang
 
 .PHONY: test-root
+test-root: JOBS ?= 2
 test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces
-	$(BIN)/pytest -o testpaths=tests/root -m 'root and not long' $(ARGS)
+	$(BIN)/pytest -o testpaths=tests/root -m 'root and not long' $(BY_GROUP) $(ARGS)
 
 .PHONY: test-install
 test-install: $(STAMP) ## Install a wheel (with the lowest dependencies) and a git URL outside the checkout, and run the demo
@@ -109,7 +111,7 @@ mooncake: ## Install Mooncake into the cache, for real prefill/decode pairs (140
 .PHONY: conformance-sglang
 conformance-sglang: JOBS ?= 2
 conformance-sglang: $(STAMP) sglang mooncake ## Run the conformance and fault tests on the real SGLang
-	$(BIN)/pytest -m 'sglang and not long' -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
+	$(BIN)/pytest -m 'sglang and not long' $(BY_GROUP) $(ARGS)
 
 .PHONY: demo-sglang
 demo-sglang: $(STAMP) sglang ## Run the demo on the real SGLang (ARGS='--model HuggingFaceTB/SmolLM2-135M-Instruct')

@@ -19,13 +19,16 @@ preload.install()
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Keep tests that share real engines on one worker."""
+    """Keep tests that share real engines or fixed ports on one worker."""
     items.sort(key=lambda item: "shared_rig" not in item.fixturenames)  # first: they leave a core to conformance tests
     items.sort(key=lambda item: "smollm_cluster" in item.fixturenames)  # last: the cluster uses CPU until the run ends
     for item in items:
         if item.get_closest_marker("sglang"):
             shared = [name for name in ("kind", "shared_rig", "smollm_cluster") if name in item.fixturenames]
             item.add_marker(pytest.mark.xdist_group(shared[0] if shared else item.path.stem))
+        elif item.get_closest_marker("root"):
+            # A cluster's life takes about as long as the other root tests, some of which share the default ports.
+            item.add_marker(pytest.mark.xdist_group("life" if item.path.stem == "test_cluster_life" else "root"))
 
 
 @pytest.hookimpl(tryfirst=True)
