@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
+import ssl
 import time
 
+import certifi
 import pytest
 
 os.environ.pop("PYTHONUNBUFFERED", None)  # few users set it, and it hides partial writes
@@ -45,6 +48,22 @@ def pytest_runtest_makereport(item):
         if lines := log_tail.since(folder, item.stash.get(STARTED, 0.0)):
             report.sections.append(("process logs", "\n".join(lines)))
     return report
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _parse_ca_bundles_once():
+    """httpx parses the public CAs for every new client, so a test that polls would keep a core busy."""
+    bundles = (certifi.where(), os.environ.get("SSL_CERT_FILE", ""))
+    create_context = ssl.create_default_context
+    cached_context = functools.cache(create_context)
+
+    def get_context(*args, **options):
+        factory = cached_context if options.get("cafile") in bundles else create_context
+        return factory(*args, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ssl, "create_default_context", get_context)
+        yield
 
 
 def remove_etcd_wals(folder):

@@ -7,10 +7,8 @@ because two ranks that synchronise on two CPU cores decode many times more slowl
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import signal
-import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -21,16 +19,7 @@ from tests.conformance.engines import CONTEXT, Engine, start
 from tests.conformance.sims import Sim, Start, launch, wait_ready
 from tests.support.engines.real_engine import SGLANG_MODEL, need_sglang
 
-_cached_context = functools.cache(ssl.create_default_context)
 _START_LIMIT = 420  # includes the start of the real engine
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _cached_ca_bundle() -> Iterator[None]:
-    """Keep httpx from parsing the CA bundle for every new client, which costs more than most tests do."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ssl, "create_default_context", _cached_context)
-        yield
 
 
 @pytest.fixture(

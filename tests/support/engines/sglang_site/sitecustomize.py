@@ -6,11 +6,16 @@ gives the same process tree for a fraction of the CPU time. That is safe here be
 SIGUSR2 makes any process of the engine exit with code 0.
 """
 
+import gc
 import multiprocessing
 import os
 import signal
 
 _set_start_method = multiprocessing.set_start_method
 multiprocessing.set_start_method = lambda method, force=False: _set_start_method("fork", force=True)
+
+# Otherwise a fifth of a start goes into searching the imported modules for garbage.
+gc.set_threshold(100_000)
+os.register_at_fork(before=gc.freeze)
 
 signal.signal(signal.SIGUSR2, lambda number, frame: os._exit(0))
