@@ -24,7 +24,7 @@ SHARES = [
     ["kill-only-replica"],
     [name for name, drill in shipped().items() if drill.paired],
     ["lose-kv-store"],
-    pytest.param(["lose-request-store"], marks=pytest.mark.long),
+    ["lose-request-store"],
 ]
 
 

@@ -164,7 +164,6 @@ def slurm(tmp_path):
 
 
 @needs_root
-@pytest.mark.long
 def test_sbatch_script_through_a_killed_rank(slurm):
     def run(*argv):
         return subprocess.check_output([*slurm.launcher, *argv], env=slurm.env, text=True, timeout=120).strip()
@@ -201,7 +200,6 @@ def test_sbatch_script_through_a_killed_rank(slurm):
     assert not load_contexts(slurm.folder / "config/infctl/config.toml").contexts
 
 
-@pytest.mark.long
 def test_containerfile(tmp_path):
     wheels = tmp_path / "wheels"
     pip = [sys.executable, "-m", "pip"]
