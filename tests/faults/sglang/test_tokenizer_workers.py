@@ -16,7 +16,6 @@ from tests.support.inputs.stateful_requests import KINDS, interrupted
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.sglang,
-    pytest.mark.long,
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.timeout(1800),
 ]
@@ -62,6 +61,7 @@ async def test_plugin_has_all_capabilities(cluster):
     assert len(await tokenizer_workers(cluster)) == 2
 
 
+@pytest.mark.long
 async def test_disconnects_abort_the_requests(cluster):
     async with await engine_of(cluster, "a") as engine:
 
@@ -99,6 +99,7 @@ async def test_abort_reaches_a_request_of_another_worker(cluster):
         assert b'"type":"abort"' in await stream.content.read()
 
 
+@pytest.mark.long
 async def test_replays_arrive_through_the_workers(cluster):
     async with interrupted(cluster, "b", KINDS, lambda tokens: [(tokens // 2,)]):
         (await scheduler(cluster, "b")).kill()
