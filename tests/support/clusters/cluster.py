@@ -209,8 +209,9 @@ class Cluster:
             status = await self.get(self.admin + "/v1/status") if self.admin else {"routable": [e.launch for e in good]}
             return good if {e.launch for e in good} <= set(status["routable"]) else None
 
+        interval = max(0.05, timeout / 1200)  # a real engine, which has a long timeout, needs the CPU to start
         try:
-            return await until(routed, timeout, f"{', '.join(groups)} ready", every=0.05)
+            return await until(routed, timeout, f"{', '.join(groups)} ready", every=interval)
         except AssertionError as error:
             for group in groups:
                 status = await self.read_record(self.keys.group_status(group), GroupStatus)
