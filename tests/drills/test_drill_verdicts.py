@@ -17,7 +17,7 @@ GATEWAY = FAKES / "sabotage.py"
 NODED = FAKES / "sabotage_noded.py"
 
 
-@pytest.mark.parametrize("kind", ["epoch-check-off", "position-check-off"])
+@pytest.mark.parametrize("kind", ["epoch-check-off", pytest.param("position-check-off", marks=pytest.mark.long)])
 def test_a_gateway_without_a_fencing_check_fails_its_drill(tmp_path: Path, kind: str) -> None:
     command = shlex.join([sys.executable, str(GATEWAY), kind])
     with dev_cluster(tmp_path, INFCTL_GATEWAY_COMMAND=command) as dev:

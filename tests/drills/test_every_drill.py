@@ -12,15 +12,22 @@ from tests.support.store.valkey import need_server
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 
+# Other drills or tests in CI inject the same kinds of fault.
+_VARIANTS = ["kill-rank", "kill-idle-worker", "kill-gateway", "two-at-once", "parity"]
+_WIRED_VARIANTS = ["cut-gateway-from-etcd", "cut-worker-to-gateway"]
 # Each share has its own cluster. The longest comes first.
 _SPECIAL = {name for name, d in shipped().items() if d.wired or d.replicated or d.kv_store or d.paired}
-_PLAIN = [name for name in shipped() if name not in {*_SPECIAL, "soak", "lose-request-store", "kill-only-replica"}]
+_PLAIN = [
+    name for name in shipped() if name not in {*_SPECIAL, *_VARIANTS, "soak", "lose-request-store", "kill-only-replica"}
+]
 SHARES = [
     pytest.param(["soak"], marks=pytest.mark.long),
     pytest.param(["replace-lost-node"], marks=pytest.mark.long),  # a node counts as lost after a minute
-    [name for name, drill in shipped().items() if drill.wired],
+    pytest.param(_VARIANTS, marks=pytest.mark.long),
+    pytest.param(_WIRED_VARIANTS, marks=pytest.mark.long),
+    [name for name, drill in shipped().items() if drill.wired and name not in _WIRED_VARIANTS],
     [name for name, drill in shipped().items() if drill.replicated and name != "replace-lost-node"],
-    *(_PLAIN[n::3] for n in range(3)),
+    *(_PLAIN[n::2] for n in range(2)),
     ["kill-only-replica"],
     [name for name, drill in shipped().items() if drill.paired],
     ["lose-kv-store"],

@@ -147,6 +147,7 @@ def test_one_replica_skips_the_migration(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")  # the cluster stops them by pid
+@pytest.mark.long
 async def test_pairs_skip_the_engine_but_migrate():
     async with open_fresh_target(Engine.SIM, print, paired=True) as target:
         checks = await play(target)

@@ -137,6 +137,7 @@ def break_etcd(folder):
     os.kill(EmbeddedEtcd(folder).running.pid, signal.SIGKILL)
 
 
+@pytest.mark.long
 def test_serving_continues_while_etcd_cannot_start(home):
     argv = [*INFCTL, "serve", "--engine=sim", "--port=0", "--sim-decode-seconds=0.03"]
     with subprocess.Popen(

@@ -82,6 +82,7 @@ def test_sigterm_drains_and_a_second_one_stops(tmp_path):
     assert not psutil.wait_procs(home.processes(), timeout=30)[1]
 
 
+@pytest.mark.long
 def test_a_stream_outlasts_an_undrain_and_an_etcd_stall_after_sigterm(tmp_path):
     home = Home(tmp_path)
     argv = [*INFCTL, "serve", "--engine=sim", "--sim-decode-seconds=0.04", "--port=0"]
@@ -98,6 +99,7 @@ def test_a_stream_outlasts_an_undrain_and_an_etcd_stall_after_sigterm(tmp_path):
         assert serve.wait(120) == 143
 
 
+@pytest.mark.long
 def test_sigterm_does_not_wait_for_a_gateway_that_has_exited(tmp_path):
     home = Home(tmp_path)
     with running([*INFCTL, "serve", *SIM, "--port=0"], home) as (serve, _):
@@ -209,7 +211,7 @@ def test_containerfile(tmp_path):
         shutil.copy(find_etcd().path, wheels / "etcd")
         python = Path(sys.executable).resolve()
         path = f"{python.parent}:/usr/bin:{wheels}"
-        podman.import_image("localhost/base", PATH=path, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(wheels))
+        podman.import_image("localhost/base", PATH=path, PIP_NO_INDEX="1", PIP_COMPILE="0", PIP_FIND_LINKS=str(wheels))
         volumes = [f"--volume={volume}" for volume in (*podman.volumes, f"{wheels}:{wheels}:ro")]
         options = ["--isolation=chroot", "--layers=false", "--build-arg=BASE=localhost/base", "--tag=localhost/infctl"]
         podman.run("build", *options, *volumes, "--file", CHECKOUT / "configs/Containerfile", wheels)

@@ -84,7 +84,10 @@ async def test_the_target_dies(moves, stage):
         assert (status.outcome, count_moves(seen), record.migrations) == ("failed", 0, 0)
 
 
-@STAGES
+@pytest.mark.parametrize(
+    "stage",
+    ["later slice", *(pytest.param(stage, marks=pytest.mark.long) for stage in ("queued", "first slice", "switch"))],
+)
 async def test_the_gateway_dies(moves, stage):
     cluster = moves.cluster
     seen, _ = await reach(moves, stage, {"x-infctl-resume": "on", "x-infctl-journal": "sync"})

@@ -51,7 +51,14 @@ def report_of(process: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.parametrize("fault", ["kill-rank", "freeze-rank", "kill-group"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "kill-rank",
+        pytest.param("freeze-rank", marks=pytest.mark.long),
+        pytest.param("kill-group", marks=pytest.mark.long),
+    ],
+)
 def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
     process = run_demo(tmp_path, "--fault", fault, "--json")
     assert process.returncode == 0, process.stderr
@@ -70,6 +77,7 @@ def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
     assert not list(tmp_path.glob("infctl-demo-*"))
 
 
+@pytest.mark.long
 def test_without_a_fault_nothing_moves(tmp_path: Path) -> None:
     process = run_demo(tmp_path, "--fault", "none", "--json")
     assert process.returncode == 0, process.stderr
@@ -97,7 +105,14 @@ def test_text_report_for_several_streams(tmp_path: Path) -> None:
     assert "simulated" in process.stderr
 
 
-@pytest.mark.parametrize("kind", ["epoch-check-off", "replay-cut-off-by-one", "limits-not-adjusted"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("epoch-check-off", marks=pytest.mark.long),
+        "replay-cut-off-by-one",
+        pytest.param("limits-not-adjusted", marks=pytest.mark.long),
+    ],
+)
 def test_sabotaged_gateway_fails_the_demo(tmp_path: Path, kind: str) -> None:
     command = shlex.join([sys.executable, str(SABOTAGE), kind])
     process = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
@@ -109,13 +124,16 @@ def test_sabotaged_gateway_fails_the_demo(tmp_path: Path, kind: str) -> None:
     assert report["replayed_tokens"] > AT
 
 
+@pytest.mark.long
 def test_late_frames_alone_do_no_harm(tmp_path: Path) -> None:
     command = shlex.join([sys.executable, str(SABOTAGE), "late-frames"])
     process = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
     assert process.returncode == 0, process.stderr
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+@pytest.mark.parametrize(
+    ("number", "code"), [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.long)]
+)
 def test_interrupted_demo_cleans_up(tmp_path: Path, number: signal.Signals, code: int) -> None:
     argv = [*DEFAULT_SIGINT, sys.executable, "-m", "infctl.cli.entry", "demo", "--tokens", "200"]
     with open(tmp_path / "out", "wb") as out, open(tmp_path / "err", "wb") as err:

@@ -174,6 +174,7 @@ async def test_daemon_is_killed_after_some_writes(cluster: TemplatedCluster) -> 
         await assert_recovered(cluster)
 
 
+@pytest.mark.long
 async def test_engine_ends_while_its_drain_has_no_daemon(cluster: TemplatedCluster) -> None:
     drain, stream = await start_slow(cluster, "drain")
     restart = await start(cluster, "restart", "group/tiny-1", below_min=True)

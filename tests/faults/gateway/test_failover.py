@@ -144,6 +144,7 @@ async def test_failover_metrics_and_logs_hold_no_prompt(cluster: Cluster) -> Non
         assert content not in logs and content not in cluster.log("noded")
 
 
+@pytest.mark.long
 async def test_a_killed_main_process_does_not_end_its_stream(cluster: Cluster, expected: Seen) -> None:
     await watch(cluster.url, body(tokens=1), group="a")
     main = (await cluster.tree("a"))[0]
@@ -192,6 +193,7 @@ async def is_suspect_or_gone(cluster: Cluster, before: EndpointRecord) -> bool:
     return endpoint is None or endpoint.launch != before.launch or endpoint.state == "suspect"
 
 
+@pytest.mark.long
 async def test_a_frozen_group_does_not_hold_its_stream(cluster: Cluster, expected: Seen) -> None:
     """Every process stopped: the heartbeat does not answer at all."""
     tree = await cluster.tree("a")
@@ -209,6 +211,7 @@ async def test_a_frozen_group_does_not_hold_its_stream(cluster: Cluster, expecte
     assert seen.gap_over(stopped_at) < MAX_GAP_SECONDS
 
 
+@pytest.mark.long
 async def test_a_frozen_detokenizer_does_not_hold_its_stream(cluster: Cluster, expected: Seen) -> None:
     """Its scheduler goes on, and so does its heartbeat; only nothing comes out."""
     (frozen,) = [p for p in await cluster.tree("a") if "detokenizer" in " ".join(p.cmdline())]

@@ -113,6 +113,7 @@ async def test_failed_group_fails_requests(tmp_path):
     assert refused.status == 503 and "group/a has failed" in refused.error["message"]
 
 
+@pytest.mark.long
 async def test_requests_wait_for_the_replacement_after_a_node_drain(tmp_path):
     """A group that is down is drained at once, before the controller has placed another."""
     async with templated(tmp_path, nodes=2) as cluster:

@@ -49,6 +49,7 @@ async def test_a_compressed_body_counts_as_decompressed(stage: Stage) -> None:
         assert (await stage.post(COMPLETION, data, **{"content-encoding": "gzip"}))[0] == expected
 
 
+@pytest.mark.long
 async def test_a_million_tokens_fit_as_text_as_ids_and_as_a_chat(tmp_path: Path) -> None:
     async with staged(tmp_path) as stage:  # a gateway of its own: the context raises its limits for good
         await _send_a_million_tokens(stage)

@@ -66,6 +66,7 @@ async def wait_for_crashes(cluster, count):
     await until(has_crashed, 120, f"{count} crashes")
 
 
+@pytest.mark.long
 async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
     """It gives up sooner than an engine restarts, and sends the request again to the other gateway."""
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
@@ -106,6 +107,7 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         cleared.cancel()
 
 
+@pytest.mark.long
 async def test_only_replica_outlasts_two_poison_requests(tmp_path):
     """Their eight crashes are more than the restart budget allows. The second crashes it only once per try."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}
@@ -121,6 +123,7 @@ async def test_only_replica_outlasts_two_poison_requests(tmp_path):
         await wait_until_clean(cluster)
 
 
+@pytest.mark.long
 async def test_suspect_waits_for_the_group_that_it_has_failed(tmp_path):
     """Its third crash uses up one group's restart budget. A fourth on the other would fail the whole pool."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1}

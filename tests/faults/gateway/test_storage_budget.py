@@ -96,6 +96,7 @@ async def run_tool(cluster, url, name):
     return path, response.json()["state"]
 
 
+@pytest.mark.long
 async def test_tool_results_fill_only_their_keys_share(cluster):
     calls = [await run_tool(cluster, url, "amy") for url in (cluster.url, cluster.spare) * 490]
     await restart_gateway(cluster)

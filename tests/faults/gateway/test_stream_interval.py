@@ -20,7 +20,7 @@ async def cluster(tmp_path_factory):
         yield cluster
 
 
-@pytest.mark.parametrize("streams", [1, 10])
+@pytest.mark.parametrize("streams", [pytest.param(1, marks=pytest.mark.long), 10])
 async def test_silence_between_frames_moves_no_stream(cluster, streams):
     async def stream_after(delay):
         await asyncio.sleep(delay)
@@ -34,7 +34,11 @@ async def test_silence_between_frames_moves_no_stream(cluster, streams):
 
 
 @pytest.mark.parametrize(
-    ("group", "fault"), [("hung-rank", "slow:factor=10000"), ("frozen-detokenizer", "freeze:rank=detokenizer")]
+    ("group", "fault"),
+    [
+        ("hung-rank", "slow:factor=10000"),
+        pytest.param("frozen-detokenizer", "freeze:rank=detokenizer", marks=pytest.mark.long),
+    ],
 )
 async def test_stream_leaves_an_engine_that_stalls_between_frames(cluster, group, fault):
     arguments = (*ENGINE_ARGS, "--sim-fault", f"{fault},call=true,tokens=1,after=2")

@@ -221,6 +221,7 @@ async def test_member_gpu_drains_before_launch_ends(hosts: TwoHosts) -> None:
     await cluster.ready("g", above=before.generation)
 
 
+@pytest.mark.long
 async def test_member_recovery_cancels_drain(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")
@@ -242,6 +243,7 @@ async def test_member_recovery_cancels_drain(hosts: TwoHosts) -> None:
     assert back.launch == after.launch == before.launch
 
 
+@pytest.mark.long
 async def test_member_finding_survives_owner_restart(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")

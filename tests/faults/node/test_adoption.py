@@ -312,6 +312,7 @@ async def test_spawn_request_of_killed_daemon_is_removed(unstarted: Cluster, tmp
         assert {path.name.partition(".")[0] for path in folder.iterdir()} == {"of-another-daemon"}
 
 
+@pytest.mark.long
 async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_path: Path) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="recorded")

@@ -268,6 +268,7 @@ def test_serve_image(tmp_path, podman):
     assert result.returncode and "needs podman or docker" in result.stderr
 
 
+@pytest.mark.long
 def test_image_with_proxy_and_unusual_paths(tmp_path, podman):
     folder = tmp_path / ("long" * 25)
     folder.mkdir()

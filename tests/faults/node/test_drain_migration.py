@@ -133,6 +133,7 @@ async def is_handed_over(cluster: Cluster) -> bool:
     return endpoint is not None and endpoint.hand_over_at != ""
 
 
+@pytest.mark.long
 async def test_stream_migrates_once_a_group_returns(cluster: Cluster) -> None:
     """`b` and `c` are stopped while `a` hands over; the stream stays, and leaves when one of them is back."""
     for group in ("b", "c"):

@@ -163,6 +163,7 @@ async def test_drain_finishes_streams_and_stops_routing(cluster: Cluster) -> Non
     assert [f.reason for f in await cluster.faults() if f.launch == launch] == ["drained"]
 
 
+@pytest.mark.long
 async def test_drain_deadline_cuts_stream(tmp_path: Path) -> None:
     async with running(tmp_path, ["a"], tp=1, sim=SIM, **QUICK) as cluster:
         before = cluster.footprint("a")
@@ -434,6 +435,7 @@ async def test_ctrl_c_detaches_from_drain(cluster: Cluster) -> None:
     await until(is_drained, 30, "it is drained all the same")
 
 
+@pytest.mark.long
 async def test_restart_of_several_groups_keeps_age(cluster: Cluster) -> None:
     async def read_age_and_restarts() -> list[tuple[str, int]]:
         items = json.loads((await cluster.cli("get", "group/a", "group/b", "-o", "json"))[1])["items"]

@@ -61,6 +61,7 @@ async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes:
         await wait_until_clean(cluster)
 
 
+@pytest.mark.long
 async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -> None:
     async with hosts_cluster(tmp_path, ("a", "b"), lease=60, stallSeconds=10, probeSeconds=5) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b")))

@@ -152,6 +152,7 @@ async def test_member_ends_launch_of_lost_owner(cluster: Hosts) -> None:
     assert set(await cluster.parts(second.launch)) == {"a", "b", "c"}
 
 
+@pytest.mark.long
 async def test_load_timeout_ends_launch_on_all_hosts(cluster: Hosts) -> None:
     """Its rank is frozen while it loads; whoever's deadline is first ends it for all."""
     slow = msgspec.structs.replace(QUICK, load_deadline=12.0, attempts=0)  # its ranks are there before that
@@ -168,7 +169,15 @@ async def test_load_timeout_ends_launch_on_all_hosts(cluster: Hosts) -> None:
     await cluster.gone("g")
 
 
-@pytest.mark.parametrize("point", ["spawn", "spawned", "recorded", "part-loaded"])
+@pytest.mark.parametrize(
+    "point",
+    [
+        pytest.param("spawn", marks=pytest.mark.long),
+        "spawned",
+        pytest.param("recorded", marks=pytest.mark.long),
+        "part-loaded",
+    ],
+)
 async def test_member_daemon_crash_during_start(tmp_path: Path, point: str) -> None:
     async with hosts_cluster(tmp_path, ("a", "b"), crash_at={"b": point}) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b")))

@@ -114,7 +114,7 @@ async def wait_for_grammar(cluster: Cluster, group: str) -> None:
     await cluster.gateway_caught_up()
 
 
-@pytest.mark.parametrize("kills", [1, 2])
+@pytest.mark.parametrize("kills", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_group_killed_in_its_first_warm_up_continues_a_grammar(tmp_path: Path, kills: int) -> None:
     async with running(tmp_path, ()) as cluster:
         await asyncio.gather(cluster.apply_groups(["a"], **SLOW_WARMUP), kill_in_warm_up(cluster, "a", kills))
@@ -167,6 +167,7 @@ async def test_advancing_warm_up_outlasts_load_deadline(cluster: Cluster) -> Non
     assert await warnings(cluster, "d") == []
 
 
+@pytest.mark.long
 async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> None:
     pauses = ["--sim-first-use-seconds", "16"]
     await cluster.apply_groups(["c"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})

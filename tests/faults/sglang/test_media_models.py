@@ -102,7 +102,8 @@ def chat(*parts, **more):
     return {"model": "any", "messages": [user(*parts)], "max_tokens": TOKENS, "temperature": 0, **more}
 
 
-@pytest.mark.parametrize("tiles", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("tiles", [False, True])
 def test_smolvlm_describes_a_picture_also_through_a_killed_scheduler(tmp_path, tiles):
     need_sglang_1()
     home = Home(tmp_path)

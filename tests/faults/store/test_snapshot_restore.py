@@ -66,7 +66,11 @@ async def until_held(store: EtcdStore) -> None:
         await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("token", ["etcd-cluster", "another"], ids=["same-cluster-id", "other-cluster-id"])
+@pytest.mark.parametrize(
+    "token",
+    ["etcd-cluster", pytest.param("another", marks=pytest.mark.long)],
+    ids=["same-cluster-id", "other-cluster-id"],
+)
 async def test_restored_snapshot_stays_refused(tmp_path: Path, token: str, caplog: pytest.LogCaptureFixture) -> None:
     await _check_restore(BINARIES[-1], tmp_path, token)
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
