@@ -211,7 +211,6 @@ async def test_a_frozen_group_does_not_hold_its_stream(cluster: Cluster, expecte
     assert seen.gap_over(stopped_at) < MAX_GAP_SECONDS
 
 
-@pytest.mark.long
 async def test_a_frozen_detokenizer_does_not_hold_its_stream(cluster: Cluster, expected: Seen) -> None:
     """Its scheduler goes on, and so does its heartbeat; only nothing comes out."""
     (frozen,) = [p for p in await cluster.tree("a") if "detokenizer" in " ".join(p.cmdline())]

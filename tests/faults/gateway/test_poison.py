@@ -66,7 +66,6 @@ async def wait_for_crashes(cluster, count):
     await until(has_crashed, 120, f"{count} crashes")
 
 
-@pytest.mark.long
 async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
     """It gives up sooner than an engine restarts, and sends the request again to the other gateway."""
     async with running(tmp_path, tp=1, sim=SIM) as cluster:

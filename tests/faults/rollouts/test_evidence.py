@@ -67,7 +67,6 @@ async def pool_phase(operator):
     return json.loads(await operator.infctl("get", "pools", "-o", "json"))["items"][0]["status"]["phase"]
 
 
-@pytest.mark.long
 async def test_failing_canary_reverts_despite_cached_prompt(operator):
     write_model(Path(operator.template["modelPath"]), context=16384)
     operator.spec["rollout"] = {"canary": 1}
