@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records.controller import PoolStatus
+from infctl_daemon.gateway.server.launch_queue import UNKNOWN_SECONDS
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN
 from tests.support.clusters.lenient_timers import SHORT_LEASE
@@ -128,3 +129,23 @@ async def test_an_unknown_name_lists_the_callers_models(cluster):
     for key, models in (("all", "a, b"), ("narrow", "b")):
         status, text = await ask(cluster, "c", key=key)
         assert status == 404 and f'the models are {models}"' in text
+
+
+@pytest.mark.long
+async def test_a_request_for_a_sleeping_pool_outlasts_an_etcd_outage(tmp_path):
+    async with templated(tmp_path) as cluster:
+        await deploy(cluster, "a", "--min", "0", "--idle", "2s", "--min-stay", "1s")
+
+        async def is_asleep():
+            return not await cluster.groups() and await state_of(cluster, "a") == "asleep"
+
+        await until(is_asleep, 90, "the pool sleeps")
+        cluster.etcd.freeze()
+        try:
+            answer = asyncio.create_task(assert_served(cluster, "a"))
+            # the gateway needs some seconds to notice a frozen etcd
+            status, text = await ask(cluster, "a", **{"x-infctl-deadline": str(2 * UNKNOWN_SECONDS)})
+        finally:
+            cluster.etcd.thaw()
+        await answer
+        assert status == 504 and "etcd is unreachable" in text

@@ -116,7 +116,7 @@ class LaunchWatch:
             forecast = forecast_launch(self, pool, ending, now_ms())
             if forecast.is_wake_up and table.is_interrupted:
                 reason = f"pool/{pool.name} sleeps, and etcd is unreachable"
-                forecast = replace(forecast, prospect=Prospect.UNKNOWN, reason=reason)
+                forecast = replace(forecast, reason=reason, duration=0.0)  # still coming (R5), at an unknown time
             self._forecasts[key] = forecast
             asyncio.get_running_loop().call_later(FORECAST_TTL_SECONDS, self._forecasts.pop, key)
         return self._forecasts[key]
