@@ -43,6 +43,8 @@ from infctl.view.doctor.cluster_report import Check, worst
 from infctl.view.state.snapshot import Snapshot
 
 PROBE_TIMEOUT_S = 3.0
+# A frozen Valkey shard can cost 2.5 s twice before it is named: when asked for the slots, and then for its status.
+REQUEST_STORE_TIMEOUT_S = 8.0
 CONCURRENCY = 32
 _PREFIXES = ("nodes", "pools", "groups", "endpoints", "faults", "gateways", "intents", "verdicts")
 
@@ -137,7 +139,7 @@ async def _check_request_store(store: ClusterStore) -> list[Check]:
     try:
         if (valkey := await store.request_store.find()) is None:
             return []
-        primaries = await valkey.list_primaries(timeout=PROBE_TIMEOUT_S)
+        primaries = await valkey.list_primaries(timeout=REQUEST_STORE_TIMEOUT_S)
     except StoreError as error:
         return [Check(request_store_checks.NAME, "bad", error.message, error.hint)]
     return request_store_checks.check_primaries(store.request_store.url, primaries)

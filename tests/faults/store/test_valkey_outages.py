@@ -270,6 +270,15 @@ async def test_a_dead_shard_affects_only_its_own_streams(tmp_path, fault):
 
 
 @pytest.mark.long
+async def test_doctor_names_a_frozen_shard_every_time(tmp_path):
+    async with run_cluster(tmp_path, "cluster", workers=1) as cluster:
+        shard = cluster.servers[3]  # it has no replica
+        async with outage(cluster, shard, "frozen"):
+            for _ in range(12):  # redis-py asks a random one of the four servers first
+                await wait_for_finding(cluster, f"shard at 127.0.0.1:{shard.port}", timeout=0)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["sentinel", "cluster"])
 async def test_tokens_that_a_failover_lost_are_written_again(tmp_path, mode):
     async with run_cluster(tmp_path, mode, workers=1) as cluster:
