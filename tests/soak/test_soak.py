@@ -37,8 +37,8 @@ def test_soak_passes(tmp_path, arguments):
 @pytest.mark.long
 def test_sabotaged_gateway_fails_the_soak(tmp_path):
     gateway = shlex.join([sys.executable, str(SABOTAGE), "replay-cut-off-by-one"])
-    code, log = run_soak(
-        tmp_path, "--seed", "2", "--duration", "60", "--timers", "short", INFCTL_GATEWAY_COMMAND=gateway
-    )
+    # Several workers would be new processes, without the sabotage.
+    arguments = ("--seed", "2", "--duration", "60", "--timers", "short", "--workers", "1")
+    code, log = run_soak(tmp_path, *arguments, INFCTL_GATEWAY_COMMAND=gateway)
     assert code == 1 and ": wrong: " in log
     assert "schedule:" in log and "FAILED: make soak ARGS='--seed 2 " in log
