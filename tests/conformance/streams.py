@@ -49,6 +49,11 @@ class Stream:
         return [json.loads(f[len(b"data: ") :]) for f in self.raw if f != b"data: [DONE]"]
 
     @property
+    def token_counts(self) -> list[int]:
+        """Each frame's count. Its lists may be longer: SGLang can add to them between counting and sending."""
+        return [frame["meta_info"]["completion_tokens"] for frame in self.frames]
+
+    @property
     def done(self) -> bool:
         return bool(self.raw) and self.raw[-1] == b"data: [DONE]"
 

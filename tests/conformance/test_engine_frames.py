@@ -67,18 +67,20 @@ async def test_ids_and_text_are_cumulative(engine: Engine):
     for frame in response.frames:
         ids = frame["output_ids"]
         text = frame["text"]
-        assert len(ids) > len(before["output_ids"])
         assert ids[: len(before["output_ids"])] == before["output_ids"]
         assert text.startswith(before["text"]) or before["text"].rstrip("\ufffd") in text
-        assert frame["meta_info"]["completion_tokens"] == len(ids)
         before = frame
-    assert len(response.ids) == 24
+    counts = response.token_counts
+    for frame, (count, next_count) in zip(response.frames[:-1], pairwise(counts), strict=True):
+        assert 0 < count < next_count
+        assert count <= len(frame["output_ids"]) <= next_count
+    assert len(response.ids) == counts[-1] == 24
 
 
 async def test_one_frame_a_token_when_the_reader_keeps_up(engine: Engine):
     """SGLang merges frames whenever its HTTP process falls behind, which a test cannot prevent."""
     response = await stream(engine, body(max_new=64))
-    lengths = [len(f["output_ids"]) for f in response.frames]
+    lengths = response.token_counts
     steps = [after - before for before, after in pairwise(lengths)]
     assert lengths[-1] == 64
     assert min(steps[:-1]) == 1  # the last frame may add one token at any interval
@@ -86,10 +88,10 @@ async def test_one_frame_a_token_when_the_reader_keeps_up(engine: Engine):
 
 async def test_stream_interval_of_the_request(engine: Engine):
     response = await stream(engine, body(max_new=12, stream_interval=5))
-    lengths = [len(f["output_ids"]) for f in response.frames]
-    assert lengths[0] == 1
-    assert lengths[-1] == 12
-    assert len(lengths) < 6
+    *earlier, last = response.token_counts
+    assert earlier
+    assert set(earlier) <= {1, 6, 11}  # some may be merged
+    assert last == 12
 
 
 async def test_whole_answer(engine: Engine):

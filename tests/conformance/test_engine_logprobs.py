@@ -52,7 +52,8 @@ async def test_output_lists_grow_with_the_ids(engine: Engine):
         meta_info = frame["meta_info"]
         assert meta_info["input_token_logprobs"] == []
         assert check_entries(meta_info["output_token_logprobs"], text=False) == frame["output_ids"]
-        assert meta_info["output_token_logprobs_length"] == len(frame["output_ids"])
+        assert meta_info["output_token_logprobs_length"] == meta_info["completion_tokens"]
+    assert meta(response)["output_token_logprobs_length"] == len(response.ids) == 6
     for earlier, later in pairwise(response.frames):
         so_far = earlier["meta_info"]["output_token_logprobs"]
         assert later["meta_info"]["output_token_logprobs"][: len(so_far)] == so_far
@@ -71,7 +72,8 @@ async def test_output_lists_grow_with_the_ids(engine: Engine):
 async def test_keys_and_their_place(engine: Engine, fields: dict[str, Any], keys: list[str]):
     head = HEAD[:AT] + keys + HEAD[AT:]
     response = await stream(engine, logprob_body(5, **fields))
-    assert list(response.frames[1]["meta_info"]) == head + TAIL
+    for frame in response.frames[1:-1]:
+        assert list(frame["meta_info"]) == head + TAIL
     assert list(meta(response)) == [*head, "weight_versions", *TAIL, "e2e_latency"]
 
 
