@@ -209,6 +209,27 @@ async def test_lost_idempotency_key_runs_no_tool_twice(cluster):
     assert await claim_calls("water") == ["run", "run"]
 
 
+async def test_retry_runs_after_a_write_of_its_key_half_failed(cluster):
+    """The key is stored but cannot be added to its lease, as when only the lease's shard is down."""
+    request = {"model": "tiny", "prompt": "Hello", "max_tokens": 2}
+
+    def change_permission(rule):
+        for server in cluster.servers:
+            server.client.execute_command("ACL", "SETUSER", server.client.acl_whoami(), rule)
+
+    async def send():
+        return await post(f"{cluster.url}/v1/completions", request, {"idempotency-key": "half"})
+
+    change_permission("-sadd")
+    try:
+        assert (await send()).status_code == 503
+    finally:
+        change_permission("+sadd")
+    await asyncio.sleep(1)  # its Retry-After
+    retry = await send()
+    assert retry.status_code == 200, retry.text
+
+
 async def test_data_in_etcd_is_still_read(cluster):
     url = await start_gateway(cluster, "on-etcd", [str(BIN / "infctl-gateway")])
     turn = (await post(f"{url}/v1/responses", TURN)).json()

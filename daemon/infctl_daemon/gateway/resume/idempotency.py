@@ -35,6 +35,7 @@ from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
 START_TIMEOUT = 3.0  # outlasts an etcd election
 LEASE_POLL_SECONDS = 0.05  # about as long as a grant takes
+RELEASE_PAUSES = (0, 1, 2, 4, 8)  # seconds before each try; together they outlast a failover of the store
 log = structlog.get_logger()
 
 
@@ -152,6 +153,8 @@ class IdempotencyKeys:
     async def _bind(self, key: str, record: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
         """Bind the key, or return its current holder. Raises ClientError if etcd is unavailable."""
         is_free = Compare.unchanged(key, failed.mod_revision) if failed is not None else Compare.absent(key)
+        value = encode(record)
+        may_be_written = False
         try:
             lease = await self._wait_for_lease()
             if self._context.valkey_url and failed is None:
@@ -160,24 +163,33 @@ class IdempotencyKeys:
                 # Clients that retry through an outage are back before the first gateway has written its keys again.
                 if lost := await self._takeover.find_lost_binding(key):
                     await self._store.txn([is_free], [Put(key, lost, lease)])
-            reply = await self._store.txn([is_free], [Put(key, encode(record), lease)], [Get(key)])
+            may_be_written = True
+            reply = await self._store.txn([is_free], [Put(key, value, lease)], [Get(key)])
         except StoreError as error:
+            if may_be_written:  # the client's retry would wait for a request that never starts
+                self._context.spawn(self._release(key, value))
             store = "the request store" if self._context.valkey_url else "etcd"
             message = f"an idempotency key requires {store}, which is unavailable: {error.message}"
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
         if reply.succeeded:
-            return IdempotencyBinding(key, encode(record), reply.revision)
+            return IdempotencyBinding(key, value)
         if not reply.gets[0]:
             return await self._bind(key, record, None)  # it has just expired
         return reply.gets[0][0]
 
     def release(self, binding: IdempotencyBinding) -> None:
-        """Unbind the key of a request that was not admitted. If this fails, a retry only waits briefly."""
-        self._context.spawn(self._release(binding))
+        """Unbind the key of a request that was not admitted."""
+        self._context.spawn(self._release(binding.key, binding.value))
 
-    async def _release(self, binding: IdempotencyBinding) -> None:
-        with contextlib.suppress(StoreError):
-            await self._store.txn([Compare.unchanged(binding.key, binding.revision)], [Delete(binding.key)])
+    async def _release(self, key: str, value: bytes) -> None:
+        """Delete the key if it has this value. If that fails, the key is free after the longest admission wait."""
+        for pause in RELEASE_PAUSES:
+            await asyncio.sleep(pause)
+            with contextlib.suppress(StoreError):
+                holder = await self._store.get(key)
+                if holder is not None and holder.value == value:
+                    await self._store.txn([Compare.unchanged(key, holder.mod_revision)], [Delete(key)])
+                return
 
 
 def _may_still_run(error: ClientError) -> bool:

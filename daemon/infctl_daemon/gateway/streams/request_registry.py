@@ -33,11 +33,10 @@ class OpenResponse(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class IdempotencyBinding:
-    """A key that we bound to a request, and the value and revision of that write."""
+    """A key that we bound to a request, and the value that we wrote."""
 
     key: str
     value: bytes
-    revision: int
 
 
 @dataclass(slots=True, eq=False)

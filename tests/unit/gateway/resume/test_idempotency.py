@@ -179,3 +179,15 @@ async def test_unadmitted_request_releases_its_key() -> None:
     await asyncio.sleep(0.01)
     gateway.answers["r2"] = "two"
     assert await gateway.send("r3", body=b"another") == "two", "an old word takes nothing from a later one"
+
+
+async def test_release_outlasts_a_short_outage(monkeypatch):
+    monkeypatch.setattr(idempotency, "RELEASE_PAUSES", (0, 0.05))
+    gateway = Gateway()
+    gateway.answers["r1"] = ClientError(ErrorType.INVALID_REQUEST, "no such stream", status=404)
+    binding = await gateway.send("r1")
+    gateway.store.unavailable = True
+    gateway.idempotency.release(binding)
+    await asyncio.sleep(0.01)
+    gateway.store.unavailable = False
+    assert isinstance(await gateway.send("r2"), IdempotencyBinding)
