@@ -65,6 +65,7 @@ from infctl_daemon.node.intents.reconciler import Reconciler
 from infctl_daemon.node.launch import hosts
 from infctl_daemon.node.launch.prepare import why_unsupported
 from infctl_daemon.node.launch.pulls import Pulls
+from infctl_daemon.node.launch.registrar import withdraw_ended
 from infctl_daemon.node.launch.state import digest
 from infctl_daemon.node.model_report import ModelReporter
 from infctl_daemon.node.model_tasks import ModelTasks
@@ -72,7 +73,7 @@ from infctl_daemon.node.watch_handler import WatchHandler
 from infctl_daemon.proc import drivers
 from infctl_daemon.proc.container import Kind
 from infctl_daemon.proc.engine_user import EngineUser
-from infctl_daemon.proc.state_file import StateFile
+from infctl_daemon.proc.state_file import GroupState, StateFile
 from infctl_daemon.runtime.etcd_options import EtcdTarget
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.recorder import Recorder
@@ -237,8 +238,11 @@ class Agent:
     async def _run_until_stopped(self, spare_lease: SpareLease) -> None:
         context = self._context
         standbys = StateFile(context.state_dir / "standby")
+        ended = []
         for group in context.state.groups():
             recorded = context.state.read(group)
+            if not recorded.unfinished:
+                ended.append(recorded)
             if recorded.unfinished or standbys.read(group).unfinished:
                 self._ensure_loop(group, recorded_policy(recorded.spec))  # adopt or kill it, even without the store
         self._members.adopt_previous()
@@ -256,7 +260,7 @@ class Agent:
             self._start_tasks(context.engine_tls.run())
         if self._gpus is not None:
             self._start_tasks(self._gpus.run())
-        self._start_tasks(self._watch_store(watcher), self._api.run(), self._pulls.run(), self._host.run())
+        self._start_tasks(self._watch_store(watcher, ended), self._api.run(), self._pulls.run(), self._host.run())
         self._start_tasks(self._models.run())
         self._start_tasks(self._controller.run())
         controller_task = self._tasks[-1]
@@ -330,9 +334,11 @@ class Agent:
         await self._history_checked.wait()
         await self._membership.run()
 
-    async def _watch_store(self, watcher: NodeWatcher) -> None:
+    async def _watch_store(self, watcher: NodeWatcher, ended: list[GroupState]) -> None:
         await watcher.read_with_retries(self._history.check)
         self._history_checked.set()
+        for state in ended:
+            await watcher.read_with_retries(partial(withdraw_ended, self._context, state))
         revision = await watcher.list()
         self._context.cluster.listed = True
         self.synced.set()

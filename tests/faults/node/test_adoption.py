@@ -13,12 +13,15 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from infctl.store.records.cluster import EndpointRecord
+from infctl.ports.store import Delete
+from infctl.store.codec import decode
+from infctl.store.records.cluster import EndpointRecord, FaultNotice
 from infctl.store.records.controller import ControllerPause
 from infctl.store.spec_hash import launch_hash
-from infctl_daemon.proc import exec_request, ports, procfs
+from infctl_daemon.proc import exec_request, exit_records, ports, procfs
 from infctl_daemon.proc.container import SpawnRequest
 from tests.support.clusters.noded import Cluster, Noded, killed, node_cluster, until
+from tests.support.network.certs import answering
 from tests.support.processes.leftovers import footprint
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
@@ -59,6 +62,29 @@ async def restart_daemon(cluster: Cluster, number: signal.Signals = signal.SIGKI
     assert await cluster.noded.ended() == (0 if number == signal.SIGTERM else -number)
     assert len(cluster.noded.alive()) == len(before), "an engine outlives its daemon"
     cluster.noded.start(stop_groups=False)
+
+
+async def test_next_daemon_reports_an_end_that_etcd_missed(long_lease: Cluster) -> None:
+    cluster = long_lease
+    await cluster.apply(cluster.spec(tp=1))
+    first = await cluster.ready()
+    cluster.etcd.kill()
+    os.kill(cluster.noded.known("a").processes[0].pid, signal.SIGKILL)
+
+    async def has_ended() -> bool:
+        return bool(exit_records.read(cluster.noded.folder / "state", "a"))
+
+    await until(has_ended, 30, "the daemon has ended the launch")
+    cluster.noded.signal(signal.SIGKILL)
+    await cluster.noded.ended()
+    await cluster.etcd.start()
+    await answering(cluster.store)
+    await cluster.store.txn([], [Delete(cluster.keys.group_spec("a"))])  # a new launch would replace the endpoint
+    cluster.noded.start(stop_groups=False)
+
+    kv = await until(lambda: cluster.store.get(cluster.keys.fault("a", first.launch)), 30, "the end is reported")
+    assert decode(FaultNotice, kv.value).reason == "process-exited"
+    assert await cluster.store.get(cluster.keys.endpoint("a")) is None
 
 
 async def test_adopted_launch_reports_its_own_spec(long_lease: Cluster) -> None:

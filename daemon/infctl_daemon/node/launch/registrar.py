@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
 from infctl.domain.model import Role
@@ -28,6 +29,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import endpoint, engine_info, hosts, lifecycle
 from infctl_daemon.node.launch.standby import Standby
 from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import GroupState
 from infctl_daemon.runtime import crash
 
@@ -234,3 +236,22 @@ class Registrar:
             **fault_fields(notice),
             took_ms=round(now_ms() - notice.at_ms, 2),
         )
+
+
+async def withdraw_ended(context: NodeContext, state: GroupState) -> None:
+    """Report a launch that the previous run ended while it could not reach the store. Raises StoreError.
+
+    This run resumes the lease, so the launch's endpoint would never expire.
+    """
+    kv = await context.store.get(context.keys.endpoint(state.group))
+    with contextlib.suppress(BadRecord):  # it must not hold up the other groups
+        if kv is None or decode(EndpointRecord, kv.value).launch != state.launch:
+            return
+        reason: str = Cause.DAEMON_RESTARTED
+        evidence = "it ended before the daemon restarted"
+        for record in exit_records.read(context.state_dir, state.group):
+            if record.launch == state.launch and record.reason:
+                reason = record.reason
+                evidence = record.message
+        registrar = Registrar(context, state.group)
+        await registrar.write_fault(registrar.notices.make(state.launch, state.generation, reason, evidence))
