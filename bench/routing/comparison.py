@@ -134,7 +134,9 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             lost = 1 - results[letter]["infctl"]["cached"] / ideal
             verdicts.append(verdict.judge(f"({letter}) share of a single cache's hits that is lost", [lost], 0.1))
         bound = 0.8 if workload.kill else 1.0
-        for others in filter(None, (rivals, names[1 + len(rivals) :])):
+        # in (b) all routers hit the cache, so the peers differ only by the overhead that `gateway` judges
+        others = ["least-loaded"] if letter == "b" else rivals
+        if others:
             verdicts += [_compare(letter, workload, outcomes, others, statistic, bound) for statistic in STATISTICS]
     if "s" in letters and SGLANG_PYTHON.exists():
         rates = await _measure_sglang(1 if quick else 21)
