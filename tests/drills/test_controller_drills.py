@@ -10,12 +10,11 @@ from pathlib import Path
 import pytest
 
 from infctl.store.records.cluster import Drain
-from tests.support.clusters.drills import Dev, failed
+from tests.support.clusters.drills import ALLOW_DRILLS, Dev, failed
 from tests.support.clusters.templated import templated
 
 pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1200)]
 
-POLICY = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\nspec: {drills: {enabled: true}}\n"
 NEVER_PAUSED = """
 import sys
 from infctl.store.keys import Keys
@@ -37,7 +36,7 @@ async def test_a_pause_in_a_rollout_passes_on_a_live_cluster(tmp_path: Path) -> 
     async with templated(tmp_path, nodes=1) as cluster:
         await cluster.apply_pool(2, cluster.template(drain=Drain()))  # no hand-over within the drill's streams
         await cluster.settled()
-        (policy := tmp_path / "policy.yaml").write_text(POLICY)
+        (policy := tmp_path / "policy.yaml").write_text(ALLOW_DRILLS)
         assert (await cluster.cli("apply", "-f", str(policy), "--yes"))[0] == 0
         code, out, err = await cluster.cli("drill", "run", "pause-controller", "--untimed", "--yes", "-o", "json")
         assert (code, out and failed(json.loads(out))) == (0, []), err

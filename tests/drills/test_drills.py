@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters.drills import Dev, dev_cluster, failed
+from tests.support.clusters.drills import ALLOW_DRILLS, Dev, dev_cluster, failed
 
-POLICY = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\nspec: {drills: {enabled: true}}\n"
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
 
 
@@ -26,7 +25,7 @@ def test_a_remote_cluster_is_drilled_only_if_its_policy_allows_it(dev: Dev, tmp_
     refused = other.infctl("drill", "run", "kill-rank", "--yes")
     assert (refused.returncode, "DrillsNotAllowed" in refused.stderr) == (6, True), refused.stderr
     policy = tmp_path / "policy.yaml"
-    policy.write_text(POLICY)
+    policy.write_text(ALLOW_DRILLS)
     assert other.infctl("apply", "-f", str(policy), "--yes").returncode == 0
     unconfirmed = other.infctl("drill", "run", "kill-rank")
     assert (unconfirmed.returncode, "NeedsYes" in unconfirmed.stderr) == (2, True), unconfirmed.stderr

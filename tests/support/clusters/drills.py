@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 INFCTL = [sys.executable, "-m", "infctl.cli.entry"]
+ALLOW_DRILLS = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\nspec: {drills: {enabled: true}}\n"
 
 
 class Dev:
