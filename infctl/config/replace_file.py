@@ -16,6 +16,8 @@ def replace_file(path: Path, text: str, *, mode: int = 0o666) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_name(f".{path.name}.{os.getpid()}")
+        if path.exists():
+            mode = 0o600  # until it has the old owner and mode, also if we are killed before that
         try:
             with open(temporary, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
                 file.write(text)
