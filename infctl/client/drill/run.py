@@ -152,9 +152,11 @@ class DrillRun:
         return ready_after, stopped, interrupted
 
     async def _lift_load_limits(self, initial_limits: Collection[str]) -> None:
-        with contextlib.suppress(InfctlError):  # `doctor` reports a limit that stays
+        try:
             for name in await lift_load_limits(self._target, initial_limits, self._injector.expected):
                 self._mark(f"taken back: verdict/{name}, a load limit that the drill caused")
+        except InfctlError as error:  # the report must still be written
+            self._on_progress(f"a load limit may remain (infctl get verdicts): {error.message}")
 
     async def _start_load(self, load_generator: ChildProcess) -> None:
         traffic = self._drill.traffic
