@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import glob
 import hashlib
 import json
 import os
@@ -72,6 +73,11 @@ async def wait_for(
     raise TimeoutError(f"not within {seconds:g} s: {description}")
 
 
+def find_paths(folder: Path, pattern: str) -> list[Path]:
+    """Search a tree that a daemon is changing. `Path.rglob` of Python 3.11 fails if a subfolder is deleted."""
+    return [folder / name for name in glob.glob(f"**/{pattern}", root_dir=folder, recursive=True, include_hidden=True)]
+
+
 class SoakCluster:
     """`urls` has the gateways that a load balancer would use: neither killed nor drained ones."""
 
@@ -123,7 +129,7 @@ class SoakCluster:
 
     def search_engine_logs(self, pool: str, message: str, nodes: Sequence[str] = NODES) -> set[str]:
         """Return the pool's launches whose engine has logged this."""
-        logs = [path for node in nodes for path in self.state_dir(node).rglob(f"{pool}-*.log")]
+        logs = [path for node in nodes for path in find_paths(self.state_dir(node), f"{pool}-*.log")]
         launches = set()
         for path in logs:
             with contextlib.suppress(FileNotFoundError):  # a daemon keeps only the latest logs
