@@ -16,6 +16,7 @@ from typing import Any
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine as request
 from infctl.domain.request import replay
+from infctl.domain.request.phases import TERMINAL
 from infctl_daemon.gateway.main import main
 from infctl_daemon.gateway.scheduler import dispatcher
 from infctl_daemon.gateway.streams import stream
@@ -64,6 +65,8 @@ def repeated_frames() -> None:
     def speak(self: stream.Stream) -> None:
         if self.tokens and self.state.phase is request.Phase.DECODING:
             self.feed(ev.TokensArrived(self.state.epoch, self.state.launch, len(self.tokens) - 1, 1), self.tokens[-1:])
+        elif self.state.phase not in TERMINAL:  # on a busy machine, it takes seconds to resume
+            asyncio.get_running_loop().call_later(LATE_BY[0], speak, self)
 
     stream.Stream._dispatch = dispatch  # type: ignore[method-assign]
 
