@@ -10,9 +10,11 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 INFCTL = [sys.executable, "-m", "infctl.cli.entry"]
+CLEANUP_SECONDS = 90.0  # more than the timeouts with which a local cluster stops
 ALLOW_DRILLS = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\nspec: {drills: {enabled: true}}\n"
 
 
@@ -26,7 +28,17 @@ class Dev:
         self.folder = folder
 
     def infctl(self, *arguments: str, timeout: float = 300.0) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([*INFCTL, *arguments], capture_output=True, text=True, timeout=timeout, env=self.env)
+        command = [*INFCTL, *arguments]
+        with subprocess.Popen(command, stdout=PIPE, stderr=PIPE, text=True, env=self.env) as process:
+            try:
+                output, errors = process.communicate(timeout=timeout)
+            except subprocess.TimeoutExpired:
+                process.terminate()  # after SIGKILL, a drill's own cluster would keep running
+                process.communicate(timeout=CLEANUP_SECONDS)
+                raise
+            finally:
+                process.kill()
+        return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
     def drill(self, *arguments: str) -> tuple[int, dict[str, Any], str]:
         """Run a drill without its timing checks; return the exit code, the report and stderr."""
