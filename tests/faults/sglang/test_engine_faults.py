@@ -22,6 +22,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
+from infctl.ports.store import Compare, Put
 from infctl.store.codec import decode, encode
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.proc import exit_records
@@ -30,7 +31,7 @@ from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.engines.real_engine import fast_start, need_sglang
 from tests.support.inputs.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, interrupted
-from tests.support.network.proxy import proxy_to
+from tests.support.network.proxy import Proxy, proxy_to
 from tests.support.processes.freezer import Freezer, a_freezer, freezers
 from tests.support.processes.leftovers import Footprint
 
@@ -237,24 +238,45 @@ async def test_one_rank_of_the_real_engine_is_frozen(cluster: Cluster) -> None:
     assert response.gap_over(moment) < MAX_GAP_S
 
 
+@contextlib.asynccontextmanager
+async def proxied(cluster: Cluster, group: str) -> AsyncIterator[Proxy]:
+    """Put a proxy's URL into the group's endpoint, and again whenever its daemon publishes a change of health."""
+    key = cluster.keys.endpoint(group)
+    engine_url = (await cluster.endpoint(group)).url
+
+    async def set_url(url: str) -> None:
+        while kv := await cluster.store.get(key):
+            record = decode(EndpointRecord, kv.value)
+            if record.url == url:
+                return
+            value = encode(msgspec.structs.replace(record, url=url))
+            await cluster.store.txn([Compare.unchanged(key, kv.mod_revision)], [Put(key, value, lease=kv.lease)])
+
+    async def keep_url(url: str) -> None:
+        while True:
+            await set_url(url)
+            await asyncio.sleep(0.05)
+
+    try:
+        async with proxy_to(engine_url.removeprefix("http://")) as proxy, asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(keep_url(f"http://{proxy.endpoint}"))
+            yield proxy
+            task.cancel()
+    finally:
+        await set_url(engine_url)
+
+
 async def test_the_connection_to_the_real_engine_is_cut(cluster: Cluster) -> None:
     """Nothing of the engine breaks: its stream goes on at the other group, and its launch serves on.
 
     The prompt is the first case's: that one is replayed exactly, and neither launch has seen it.
     """
-    key = cluster.keys.endpoint("b")
     launch = (await cluster.status("b")).launch
-    original = await cluster.store.get(key)
-    assert original is not None
-    record = decode(EndpointRecord, original.value)
-    async with proxy_to(record.url.removeprefix("http://")) as proxy:
-        detour = msgspec.structs.replace(record, url=f"http://{proxy.endpoint}")
-        await cluster.store.put(key, encode(detour), lease=original.lease)
+    async with proxied(cluster, "b") as proxy:
         async with stream_through_fault(cluster, "b", "a", "One rank is killed and the stream") as (_, response):
             moment = time.monotonic()
             proxy.cut()
         assert response.gap_over(moment) < MAX_GAP_S
-    await cluster.store.put(key, original.value, lease=original.lease)
     await cluster.ready("b", timeout=60)
 
     async def idle() -> bool:
