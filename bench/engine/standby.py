@@ -25,6 +25,7 @@ import psutil
 from bench.engine.serve import DEADLINE, infctl, plain_start, plan_engine
 from bench.harness.report import make_report
 from infctl.client.local.ranks import tree
+from tests.support.clients.frames import aiter_frames
 
 TARGET = 0.25
 STREAMS = 8
@@ -85,11 +86,9 @@ async def time_tokens(http: httpx.AsyncClient, model: str, under_way: asyncio.Ba
     arrivals = []
     async with http.stream("POST", "/v1/completions", json=body | {"stream": True}) as response:
         response.raise_for_status()
-        async for line in response.aiter_lines():
-            if not line.startswith("data: {"):
-                continue
-            if "error" in json.loads(line.removeprefix("data: ")):
-                raise RuntimeError(line)
+        async for frame in aiter_frames(response.aiter_bytes()):
+            if "error" in frame:
+                raise RuntimeError(frame["error"])
             arrivals.append(time.monotonic())
             if len(arrivals) == KILL_AFTER_TOKENS:
                 await under_way.wait()

@@ -66,6 +66,7 @@ from infctl.adapters.free_port import free_ports
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.records.cluster import Secret
 from infctl_daemon.engine.sim.model import CONTEXT, write_model
+from tests.support.clients.frames import aiter_frames
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, running
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start
@@ -381,8 +382,8 @@ async def _send(http: aiohttp.ClientSession, url: str, key: str, request: Reques
     outcome.sent_at = time.perf_counter()
     with contextlib.suppress(aiohttp.ClientError, TimeoutError):
         async with http.post(f"{url}/generate", data=body, headers=headers) as answer:
-            async for line in answer.content:
-                if line.startswith(b"data: {") and (meta := json.loads(line[6:]).get("meta_info")):
+            async for frame in aiter_frames(answer.content):
+                if meta := frame.get("meta_info"):
                     now = time.perf_counter()
                     elapsed_ms = (now - outcome.sent_at) * 1000.0
                     outcome.token_times += [now] * (meta.get("completion_tokens", 0) - len(outcome.token_times))

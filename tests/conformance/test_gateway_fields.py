@@ -1,7 +1,6 @@
 """The gateway against plain SGLang, field by field: the same bodies go to both."""
 
 import ast
-import json
 import re
 import uuid
 
@@ -12,6 +11,7 @@ from infctl.store.records.cluster import HttpOptions
 from infctl_daemon.gateway.protocols.chat.history import ROLES
 from tests.conformance.bodies import BODIES, CHAT, COMPLETION, END, GENERATE, SMALLEST, WITH_PROCESSOR
 from tests.conformance.test_gateway_on_engine import gateway
+from tests.support.clients.frames import parse_frames
 from tests.support.engines.sglang_source import MODELS, PROTOCOL, fields_of, read_source
 
 pytestmark = pytest.mark.sglang
@@ -64,10 +64,8 @@ def merged(whole, chunk):
 
 def outcome(route, response):
     """Return a response's content, however it was cut into frames, or only how it failed."""
-    if "event-stream" in response.headers["content-type"]:
-        frames = [json.loads(data) for data in re.findall(r"^data: (\{.*)", response.text, re.MULTILINE)]
-    else:
-        frames = [response.json()]
+    is_stream = "event-stream" in response.headers["content-type"]
+    frames = parse_frames(response.text) if is_stream else [response.json()]
     if response.status_code != 200 or "error" in frames[-1]:
         return {"status": max(400, response.status_code), "context error": CONTEXT_ERROR in response.text}
     if route == GENERATE or "event-stream" not in response.headers["content-type"]:

@@ -1,6 +1,5 @@
 """The simulator's KV memory limit and its timing model."""
 
-import json
 import time
 from pathlib import Path
 
@@ -9,6 +8,7 @@ from tokenizers import Tokenizer
 
 from infctl_daemon.engine.sim.model import write_model
 from tests.conformance.sims import BODY, GREEDY, Start
+from tests.support.clients.frames import parse_frames
 
 
 def test_memory_that_is_full_retracts_and_nothing_is_lost(start_sim: Start):
@@ -52,8 +52,8 @@ async def test_several_tokens_a_turn_are_frames_of_their_own(start_sim: Start):
     frames: dict[str, list[list[int]]] = {}
     for engine in (sim, plain):
         async with httpx.AsyncClient(timeout=20) as client:
-            lines = (await client.post(engine.url + "/generate", json=body)).text.splitlines()
-        frames[engine.url] = [json.loads(line[6:])["output_ids"] for line in lines if line.startswith("data: {")]
+            response = await client.post(engine.url + "/generate", json=body)
+        frames[engine.url] = [frame["output_ids"] for frame in parse_frames(response.text)]
     assert frames[sim.url] == frames[plain.url]
     assert len(frames[sim.url]) == 23
 

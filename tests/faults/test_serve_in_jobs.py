@@ -17,6 +17,7 @@ import pytest
 
 from infctl.adapters.etcd_binary import find_etcd
 from infctl.config.context import cache_home, load_contexts
+from tests.support.clients.frames import parse_frames
 from tests.support.clusters.serve import INFCTL, Home, serving
 from tests.support.needs import need
 from tests.support.processes.host_settings import drop_capabilities, find_host_access
@@ -39,9 +40,10 @@ def streaming(url, *launcher):
     with subprocess.Popen([*argv, f"{url}/v1/completions"], stdout=subprocess.PIPE, text=True) as curl:
         first_line = curl.stdout.readline()
         yield text
-        frames = re.findall(r"^data: (\{.*)", first_line + curl.stdout.read(), re.MULTILINE)
-    assert '"finish_reason":"length"' in frames[-1], frames[-1]
-    text.append("".join(json.loads(frame)["choices"][0]["text"] for frame in frames))
+        frames = parse_frames(first_line + curl.stdout.read())
+    assert "error" not in frames[-1], frames[-1]
+    assert frames[-1]["choices"][0]["finish_reason"] == "length"
+    text.append("".join(frame["choices"][0]["text"] for frame in frames))
 
 
 @contextlib.contextmanager

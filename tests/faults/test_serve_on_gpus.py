@@ -8,6 +8,7 @@ import httpx
 import pytest
 
 from infctl_daemon.engine.sim.model import write_model
+from tests.support.clients.frames import iter_frames
 from tests.support.clusters.serve import Home, serving
 from tests.support.gpu import nvml
 from tests.unit.engine.test_version import install
@@ -89,8 +90,8 @@ def test_a_stream_survives_a_crash_on_the_shared_gpu(home):
     scheduler = home.scheduler("model-0")
     body = {"text": "The", "sampling_params": {"max_new_tokens": 200, "ignore_eos": True}, "stream": True}
     with httpx.stream("POST", f"{home.url}/generate", json=body, timeout=120, trust_env=False) as response:
-        events = (line for line in response.iter_lines() if line.startswith("data: {"))
+        events = iter_frames(response.iter_bytes())
         next(events)
         scheduler.kill()
         *_, last = events
-    assert len(json.loads(last.removeprefix("data: "))["output_ids"]) == 200
+    assert len(last["output_ids"]) == 200

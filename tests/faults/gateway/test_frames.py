@@ -1,7 +1,6 @@
 """Long answers move few bytes, and clients of /generate get the frames that their group is set to."""
 
 import asyncio
-import json
 
 import aiohttp
 import httpx
@@ -10,6 +9,7 @@ import pytest
 
 from infctl.sdk import AsyncClient
 from infctl_daemon.engine.sim.model import write_model
+from tests.support.clients.frames import aiter_frames
 from tests.support.clusters.cluster import running
 
 pytestmark = pytest.mark.faults
@@ -23,9 +23,8 @@ async def events(cluster, path, body, group="a"):
         aiohttp.ClientSession(headers={"x-infctl-group": group}, raise_for_status=True, read_bufsize=2**22) as http,
         http.post(cluster.url + path, json={"model": "tiny", "stream": True, **body}) as response,
     ):
-        async for line in response.content:
-            if line.startswith(b"data: {"):
-                yield json.loads(line.removeprefix(b"data:"))
+        async for frame in aiter_frames(response.content):
+            yield frame
 
 
 async def through_a_kill(cluster, path, body, group):

@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import json
 import re
 from collections import Counter
 from types import SimpleNamespace
@@ -16,6 +15,7 @@ from aiohttp.test_utils import TestServer
 
 from infctl.adapters.free_port import free_ports
 from infctl_daemon.engine.sim.model import IMAGE, write_model
+from tests.support.clients.frames import parse_frames
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, running
 from tests.support.inputs.images import data_url, image, picture, text, tool_turn, user
@@ -274,7 +274,7 @@ async def test_a_replay_of_another_length_is_not_used(cluster, http):
 def text_of(events):
     """Return the text of a stream in any of the APIs."""
     pieces = []
-    for event in (json.loads(line[6:]) for line in events.split("\n") if line.startswith("data: {")):
+    for event in parse_frames(events):
         assert "error" not in event, event
         delta = (event.get("choices") or [event])[0].get("delta") or ""
         pieces.append(delta if isinstance(delta, str) else delta.get("content") or delta.get("text") or "")

@@ -1,9 +1,8 @@
 """A conversation whose last response was lost with its gateway."""
 
-import json
-
 import httpx
 
+from tests.support.clients.frames import aiter_frames
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
@@ -18,15 +17,15 @@ async def test_next_turn_gets_previous_response_not_found(tmp_path):
 
         await until(is_ready, 60, "the owner serves")
         async with http.stream("POST", f"{owner_url}/v1/responses", json=body) as stream:
-            chunks = stream.aiter_text()
-            first_event = (await anext(chunks)).partition("data: ")[2].partition("\n")[0]
+            frames = aiter_frames(stream.aiter_bytes())
+            first_event = await anext(frames)
             await until(lambda: cluster.stream(stream.headers["x-infctl-request-id"]), 60, "the stream is recorded")
             cluster.processes["owner"].kill()
             cluster.processes["owner"].wait()
         next_turn = {
             "model": "tiny",
             "input": "And?",
-            "previous_response_id": json.loads(first_event)["response"]["id"],
+            "previous_response_id": first_event["response"]["id"],
         }
         response = await http.post(f"{cluster.url}/v1/responses", json=next_turn)
         assert response.json()["error"]["code"] == "previous_response_not_found", response.text

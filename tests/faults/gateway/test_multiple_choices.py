@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest_asyncio
 
 from infctl.store.records.cluster import StreamRecord
 from tests.support.clients.choices_client import Choices, listen
+from tests.support.clients.frames import aiter_frames
 from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 
@@ -109,20 +109,18 @@ async def test_generate_logprobs_survive_a_killed_rank(cluster: Cluster) -> None
     }
     _, whole, _ = await post(cluster, "/generate", request)
     rank = await cluster.rank("a", 1)
-    frames = 0
+    frames = []
     async with (
         aiohttp.ClientSession(read_bufsize=2**20) as http,
         http.post(
             f"{cluster.url}/generate", json={**request, "stream": True}, headers={"x-infctl-group": "a"}
         ) as answer,
     ):
-        async for line in answer.content:
-            if line.startswith(b"data: {"):
-                frames = frames + 1
-                data = line[6:]
-                if frames == 5:
-                    rank.kill()
-    last = json.loads(data)
+        async for frame in aiter_frames(answer.content):
+            frames.append(frame)
+            if len(frames) == 5:
+                rank.kill()
+    last = frames[-1]
     assert (
         await until(lambda: read_completed_record(cluster, last["meta_info"]["id"]), 20, "its record")
     ).migrations == 1

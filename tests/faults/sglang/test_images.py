@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 
 import httpx
 import psutil
@@ -13,6 +12,7 @@ from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode
 from infctl.store.records.cluster import Secret
+from tests.support.clients.frames import aiter_frames
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.clusters.moves import Moves
@@ -117,9 +117,8 @@ async def test_a_moved_chat_finds_its_slices_in_the_cache(cluster, http):
     ids = []
     request = {**body, "logit_bias": hold_at(TOKENS - HELD_AT), "stream": True}
     async with http.stream("POST", CHAT, json=request, headers={"x-infctl-group": "a"}) as response:
-        async for line in response.aiter_lines():
-            if line.startswith("data: {"):
-                ids += json.loads(line[6:])["choices"][0].get("token_ids") or ()
+        async for frame in aiter_frames(response.aiter_bytes()):
+            ids += frame["choices"][0].get("token_ids") or ()
     assert ids == whole["choices"][0]["token_ids"]
     context = whole["usage"]["prompt_tokens"] + HELD_AT
     slices = await moves.count("b", "total_prefill_steps") - steps
@@ -147,12 +146,9 @@ async def test_a_chat_with_media_survives_a_killed_scheduler(cluster, http):
         request = {**body, "logit_bias": hold, "stream": True, "stream_options": {"include_usage": True}}
         async with http.stream("POST", CHAT, json=request, headers={"x-infctl-group": "a"}) as response:
             assert response.headers["x-infctl-recovery"].startswith("continuable")
-            async for line in response.aiter_lines():
-                if line.startswith("data: {"):
-                    frames.append(json.loads(line[6:]))
-                    ids.extend(
-                        token for choice in frames[-1].get("choices", ()) for token in choice.get("token_ids") or ()
-                    )
+            async for frame in aiter_frames(response.aiter_bytes()):
+                frames.append(frame)
+                ids.extend(token for choice in frame.get("choices", ()) for token in choice.get("token_ids") or ())
 
     streaming = asyncio.create_task(stream())
     await until(lambda: len(ids) >= HELD_AT or streaming.done(), 120, "the first tokens")

@@ -16,6 +16,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import EndpointRecord, Secret
+from tests.support.clients.frames import iter_frames
 from tests.support.clusters.serve import Home, serving
 from tests.support.engines.real_engine import SGLANG_PYTHON, fast_python, need_sglang_1
 from tests.support.engines.sglang_site.fault_hooks import hold_at
@@ -85,7 +86,7 @@ def ask_through_a_kill(home, body):
     tokens = 0
     with httpx.stream("POST", home.url + CHAT, json=body, timeout=600, trust_env=False) as response:
         assert response.headers["x-infctl-recovery"].startswith("continuable")
-        for frame in (json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: {")):
+        for frame in iter_frames(response.iter_bytes()):
             assert "error" not in frame, frame
             for choice in frame["choices"]:
                 content += choice["delta"].get("content") or ""
