@@ -75,6 +75,7 @@ test-soak: $(STAMP) ## Run one short round of the soak with a fixed seed, and th
 test-long: $(STAMP) sglang mooncake root-tools podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
 	$(BIN)/pytest -m long $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest -m 'not long' -n 2 tests/property
+	$(BIN)/infctl drill run kill-gateway --fresh --engine sglang
 	$(BIN)/infctl drill run freeze-etcd --fresh --engine sglang
 
 .PHONY: test-root

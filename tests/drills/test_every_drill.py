@@ -14,16 +14,20 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 
 # Other drills or tests in CI inject the same kinds of fault.
 _VARIANTS = ["kill-rank", "kill-idle-worker", "kill-gateway", "two-at-once", "parity"]
+_CONTROL_VARIANTS = ["freeze-etcd", "daemon-killed", "lose-etcd-member"]
 _WIRED_VARIANTS = ["cut-gateway-from-etcd", "cut-worker-to-gateway"]
 # Each share has its own cluster. The longest comes first.
 _SPECIAL = {name for name, d in shipped().items() if d.wired or d.replicated or d.kv_store or d.paired}
 _PLAIN = [
-    name for name in shipped() if name not in {*_SPECIAL, *_VARIANTS, "soak", "lose-request-store", "kill-only-replica"}
+    name
+    for name in shipped()
+    if name not in {*_SPECIAL, *_VARIANTS, *_CONTROL_VARIANTS, "soak", "lose-request-store", "kill-only-replica"}
 ]
 SHARES = [
     pytest.param(["soak"], marks=pytest.mark.long),
     pytest.param(["replace-lost-node"], marks=pytest.mark.long),  # a node counts as lost after a minute
     pytest.param(_VARIANTS, marks=pytest.mark.long),
+    pytest.param(_CONTROL_VARIANTS, marks=pytest.mark.long),
     pytest.param(_WIRED_VARIANTS, marks=pytest.mark.long),
     [name for name, drill in shipped().items() if drill.wired and name not in _WIRED_VARIANTS],
     [name for name, drill in shipped().items() if drill.replicated and name != "replace-lost-node"],

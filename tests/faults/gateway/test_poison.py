@@ -66,6 +66,7 @@ async def wait_for_crashes(cluster, count):
     await until(has_crashed, 120, f"{count} crashes")
 
 
+@pytest.mark.long
 async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
     """It gives up sooner than an engine restarts, and sends the request again to the other gateway."""
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
@@ -132,6 +133,7 @@ async def test_suspect_waits_for_the_group_that_it_has_failed(tmp_path):
         assert sorted(crashes.values()) == [1, 3]
 
 
+@pytest.mark.long
 async def test_suspect_is_not_tried_while_etcd_is_down(tmp_path):
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
         first_try = asyncio.create_task(watch(cluster.url, BAD_REQUEST))

@@ -294,6 +294,7 @@ async def read_through_signal(cluster: Cluster, end: signal.Signals) -> list[Chu
     return chunks
 
 
+@pytest.mark.long
 async def test_choices_with_logprobs_survive_a_takeover(cluster: Cluster) -> None:
     request = body(["The worker", "A gateway counts"], 400, n=2, logprobs=2)  # type: ignore[arg-type]
     url = await start_gateway(cluster, "gw10")

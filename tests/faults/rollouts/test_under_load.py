@@ -20,6 +20,7 @@ async def operator(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Op
         yield await Operator(cluster).start()
 
 
+@pytest.mark.long
 async def test_a_rollout_of_arguments(operator: Operator) -> None:
     before = await operator.launches()
     async with operator.load():

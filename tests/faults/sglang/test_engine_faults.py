@@ -266,6 +266,7 @@ async def proxied(cluster: Cluster, group: str) -> AsyncIterator[Proxy]:
         await set_url(engine_url)
 
 
+@pytest.mark.long
 async def test_the_connection_to_the_real_engine_is_cut(cluster: Cluster) -> None:
     """Nothing of the engine breaks: its stream goes on at the other group, and its launch serves on.
 
@@ -298,6 +299,7 @@ def freezer() -> Iterator[Freezer | None]:
             yield started
 
 
+@pytest.mark.long
 async def test_a_real_engine_that_will_not_die(cluster: Cluster, freezer: Freezer | None) -> None:
     """It waits without limit for a request that came past the gateways, SIGTERM or not; then a rank outlives SIGKILL.
 

@@ -60,10 +60,8 @@ async def find_differences(cluster):
     return [check["message"] for check in json.loads(out)["checks"] if check["check"] == "restore"]
 
 
-@pytest.mark.parametrize(
-    "how",
-    [pytest.param("older", marks=pytest.mark.long), pytest.param("bumped", marks=pytest.mark.long), "gateway first"],
-)
+@pytest.mark.long  # CI restores such a snapshot in tests/root/test_cluster_life.py
+@pytest.mark.parametrize("how", ["older", "bumped", "gateway first"])
 async def test_a_snapshot_from_before_a_rollout(tmp_path, how):
     async with templated(tmp_path, nodes=2, replicas=2) as cluster:
         back_up(cluster)
