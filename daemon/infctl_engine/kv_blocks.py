@@ -26,6 +26,7 @@ import struct
 import zlib
 from collections.abc import Callable
 from pathlib import Path
+from typing import BinaryIO
 
 import xxhash
 
@@ -85,12 +86,32 @@ def write(folder: Path, record: Path, launch: str, parent: str, data: memoryview
     There is no fsync: a block that a power cut has torn fails its checksum.
     """
     crc = zlib.crc32(data)
-    staged = folder / STAGING / f"{launch}.{secrets.token_hex(4)}{_hash_kv(data, crc)}.{parent}.kv"
+    nonce = secrets.token_hex(4) + _hash_kv(data, crc)
+
+    def fill(file: BinaryIO) -> None:
+        file.write(data)
+        file.write(seal_of(record, data.nbytes, crc))
+
+    return publish(folder, record, file_name(launch, nonce, parent), fill, wanted)
+
+
+def file_name(launch: str, nonce: str, parent: str) -> str:
+    return f"{launch}.{nonce}.{parent}.kv"
+
+
+def seal_of(record: Path, length: int, crc: int) -> bytes:
+    return _SEAL.pack(_MAGIC, record.name.encode(), length, crc)
+
+
+def publish(
+    folder: Path, record: Path, name: str, fill: Callable[[BinaryIO], None], wanted: Callable[[], bool]
+) -> bool:
+    """Stage a file, have `fill` write its KV and seal, and move it to `record` if it is still `wanted`."""
+    staged = folder / STAGING / name
     _make_below(folder, staged.parent)
     try:
         with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(data)
-            file.write(_SEAL.pack(_MAGIC, record.name.encode(), data.nbytes, crc))
+            fill(file)
         if not wanted():
             return False
         _make_below(folder, record)

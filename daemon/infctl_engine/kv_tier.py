@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from infctl_engine import kv_blocks as blocks
 from infctl_engine.publish_times import PublishTimes
@@ -45,6 +45,16 @@ class Settings:
     launch: str
     size: int
     timeout: float
+
+
+class BlockFiles(Protocol):
+    """Reads and writes the file of one block, as `kv_blocks` does."""
+
+    def read(self, copy: Path, buffer: memoryview) -> memoryview: ...
+
+    def write(
+        self, folder: Path, record: Path, launch: str, parent: str, data: memoryview, wanted: Callable[[], bool]
+    ) -> bool: ...
 
 
 class _Slow(Exception):
@@ -100,9 +110,20 @@ class Tier:
     """`prefill_rate` returns the tokens per second that the engine computes, or 0 if it does not know yet.
 
     Methods take the `tokens` of one block for the metrics. A rank that is not the `first` of its replica counts none.
+    Loads are timed by `load_clock`.
     """
 
-    def __init__(self, settings: Settings, prefill_rate: Callable[[], float], *, first: bool = True) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        prefill_rate: Callable[[], float],
+        *,
+        first: bool = True,
+        files: BlockFiles = blocks,
+        load_clock: Callable[[], float] = lambda: time.monotonic(),
+    ) -> None:
+        self._files = files
+        self._load_clock = load_clock
         self._settings = settings
         self._folder = Path(settings.folder)
         self._prefill_rate = prefill_rate
@@ -135,7 +156,7 @@ class Tier:
         `use` must copy the KV. Loading stops once computing would have been faster, with some slack for a hiccup.
         """
         loaded = 0
-        began = time.monotonic()
+        began = self._load_clock()
         rate = self._prefill_rate()
         if not self._reads.paused:
             with self._count_failures():
@@ -147,7 +168,7 @@ class Tier:
                         break
                     use(loaded, data)
                     loaded += 1
-                    elapsed = time.monotonic() - began - self._settings.timeout / 4
+                    elapsed = self._load_clock() - began - self._settings.timeout / 4
                     if rate and tokens and elapsed > max(loaded, _THREADS) * tokens / rate:
                         self._reads.pause()
                         raise _Slow("loading is slower than computing")
@@ -209,7 +230,7 @@ class Tier:
     def _read(self, key: str, buffer: memoryview) -> memoryview | None:
         for copy in blocks.copies(self._record_path(key)):
             try:
-                data = blocks.read(copy, buffer)
+                data = self._files.read(copy, buffer)
             except FileNotFoundError:
                 continue  # evicted just now
             except blocks.BadBlock as bad:
@@ -244,7 +265,9 @@ class Tier:
             if self._written + data.nbytes + blocks.SEAL_BYTES > room:
                 raise _Full("the size limit is reached, or its file system is nearly full")
             self._written += data.nbytes + blocks.SEAL_BYTES
-        return blocks.write(self._folder, record, self._settings.launch, parent, data, lambda: not given_up.is_set())
+        return self._files.write(
+            self._folder, record, self._settings.launch, parent, data, lambda: not given_up.is_set()
+        )
 
     @contextlib.contextmanager
     def _count_failures(self) -> Iterator[None]:
