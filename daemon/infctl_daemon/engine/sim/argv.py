@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +19,9 @@ log = logging.getLogger("sim")
 
 # `forgetful` sends the right receipt and restores nothing
 PLUGIN_MODES = ("working", "missing", "wrong-receipt", "forgetful")
+_DEEP_TOKEN = 120_000  # a coding agent's context; with full attention this token costs 3 to 10 times the first
+_PCIE_RATE = 50e9  # bytes a second to one GPU over PCIe 5
+_TOKEN_BYTES = 64  # a stored block then has 4 KiB
 
 
 @dataclass(frozen=True)
@@ -59,6 +63,9 @@ class Options:
     radix_cache: bool = True
     dtype: str = "auto"
     kv_cache_dtype: str = "auto"
+    hierarchical_cache: bool = False
+    hicache_ratio: float = 2.0
+    hicache_size: int = 0
     hicache_storage_backend: str | None = None
     kv_store_config: str | None = None
     kv_events_config: str | None = None
@@ -75,6 +82,10 @@ class Options:
     load_seconds: float = 0.3
     load_shards: int = 0
     prefill_rate: float = 8000.0
+    prefill_depth_factor: float = 1.0
+    kv_bytes_per_token: int = _TOKEN_BYTES
+    host_read_rate: float = _PCIE_RATE
+    store_read_rate: float = math.inf
     decode_seconds: float = 0.05
     decode_seconds_each: float = 0.0
     first_token_seconds: float = 0.02
@@ -127,6 +138,25 @@ class Options:
         share = self.world_size // self.nnodes
         return range(self.node_rank * share, (self.node_rank + 1) * share)
 
+    @property
+    def token_bytes_per_gpu(self) -> float:
+        """The GPUs of an attention rank divide each token's KV."""
+        return self.kv_bytes_per_token / max(1, self.world_size // self.attn_dp_size)
+
+    @property
+    def host_tokens(self) -> int:
+        """The size of each attention rank's host tier; 0 without one."""
+        if not self.hierarchical_cache:
+            return 0
+        if self.hicache_size > 0:
+            return int(self.hicache_size * 1e9 / self.token_bytes_per_gpu)
+        return int(self.max_total_tokens * self.hicache_ratio)
+
+    def prefill_seconds(self, start: int, end: int) -> float:
+        """Return the time to compute the tokens from `start` to `end`. A token's cost is linear in its position."""
+        mean_cost = 1 + (self.prefill_depth_factor - 1) * (start + end) / 2 / _DEEP_TOKEN
+        return (end - start) * mean_cost / self.prefill_rate
+
 
 def _tool_call_parser(name: str) -> str:
     if current_name(name) != name:
@@ -176,6 +206,9 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--disable-radix-cache", action="store_true")
     engine.add_argument("--dtype", default="auto", help="only reported")
     engine.add_argument("--kv-cache-dtype", default="auto", help="only reported")
+    engine.add_argument("--enable-hierarchical-cache", action="store_true", help="a host tier, written through")
+    engine.add_argument("--hicache-ratio", type=float, default=2.0, help="the host tier over --max-total-tokens")
+    engine.add_argument("--hicache-size", type=int, default=0, help="GB for each GPU; overrides --hicache-ratio")
     engine.add_argument("--hicache-storage-backend", help="only reported")
     engine.add_argument("--hicache-storage-backend-extra-config", help="JSON; only infctl's own backend is simulated")
     engine.add_argument("--kv-events-config", help="JSON; replay_endpoint is ignored")
@@ -193,6 +226,12 @@ def _parser() -> argparse.ArgumentParser:
     sim.add_argument("--sim-load-seconds", type=float, default=0.3, help="load time before the port is bound")
     sim.add_argument("--sim-load-shards", type=int, default=0, help="steps of the load's progress bar; 0: no bar")
     sim.add_argument("--sim-prefill-rate", type=float, default=8000.0, help="prompt tokens a second")
+    sim.add_argument(
+        "--sim-prefill-depth-factor", type=float, default=1.0, help=f"cost of token {_DEEP_TOKEN:,} over the first's"
+    )
+    sim.add_argument("--sim-kv-bytes-per-token", type=int, default=_TOKEN_BYTES, help="on all GPUs together")
+    sim.add_argument("--sim-host-read-rate", type=float, default=_PCIE_RATE, help="bytes a second to each GPU")
+    sim.add_argument("--sim-store-read-rate", type=float, default=math.inf, help="bytes a second from the KV store")
     sim.add_argument("--sim-decode-seconds", type=float, default=0.05, help="one decode step of the batch")
     sim.add_argument("--sim-decode-seconds-each", type=float, default=0.0, help="extra for each running request")
     sim.add_argument("--sim-first-token-seconds", type=float, default=0.02, help="fixed cost of a prefill")
@@ -266,6 +305,9 @@ def parse(argv: Sequence[str]) -> Options:
         parser.error("--model-path is required")
     if bool(args.ssl_certfile) != bool(args.ssl_keyfile):
         parser.error("--ssl-certfile and --ssl-keyfile must be given together")
+    for name in ("prefill-depth-factor", "kv-bytes-per-token", "host-read-rate", "store-read-rate"):
+        if getattr(args, "sim_" + name.replace("-", "_")) < 1:
+            parser.error(f"--sim-{name} must be at least 1")
     world_size = args.tp * args.pp
     problem = _node_problem(world_size, args.nnodes, args.node_rank, args.dist_init_addr)
     if problem:
@@ -308,6 +350,9 @@ def parse(argv: Sequence[str]) -> Options:
         radix_cache=not args.disable_radix_cache,
         dtype=args.dtype,
         kv_cache_dtype=args.kv_cache_dtype,
+        hierarchical_cache=args.enable_hierarchical_cache,
+        hicache_ratio=args.hicache_ratio,
+        hicache_size=args.hicache_size,
         hicache_storage_backend=args.hicache_storage_backend,
         kv_store_config=args.hicache_storage_backend_extra_config,
         kv_events_config=args.kv_events_config,
@@ -322,6 +367,10 @@ def parse(argv: Sequence[str]) -> Options:
         load_seconds=args.sim_load_seconds,
         load_shards=args.sim_load_shards,
         prefill_rate=args.sim_prefill_rate,
+        prefill_depth_factor=args.sim_prefill_depth_factor,
+        kv_bytes_per_token=args.sim_kv_bytes_per_token,
+        host_read_rate=args.sim_host_read_rate,
+        store_read_rate=args.sim_store_read_rate,
         decode_seconds=args.sim_decode_seconds,
         decode_seconds_each=args.sim_decode_seconds_each,
         first_token_seconds=args.sim_first_token_seconds,

@@ -186,7 +186,7 @@ class Engine:
         self.forget(live)
         kind = "BadRequestError" if status == 400 else "InternalServerError"
         finish = {"type": "abort", "message": message, "status_code": status, "err_type": kind}
-        live.answer.take([0], "", finish, (1, 0, 0))
+        live.answer.take([0], "", finish, (1, 0, 0, None))
         live.sink.feed(live.answer)
         live.sink.flush()
 

@@ -20,8 +20,8 @@ _IDS = b'","output_ids":['
 _ESCAPED: dict[str, bytes] = {}
 _ESCAPED_LIMIT = 8192
 
-Base = tuple[int, int, int]
-"""Prompt tokens, cached ones of them, retractions."""
+Base = tuple[int, int, int, dict[str, int | str] | None]
+"""Prompt tokens, cached ones of them, retractions, and the cached tokens by tier."""
 
 
 def encode(value: object) -> bytes:
@@ -71,7 +71,7 @@ class Answer:
         self.tail = tail
         self.finish: dict[str, Any] | None = None
         self.completion = 0
-        self._base: Base = (0, 0, 0)
+        self._base: Base = (0, 0, 0, None)
         self._head = b'],"meta_info":{"id":' + encode(rid) + b',"finish_reason":'
         self._version = encode(weight_version)
         self._spans = [(self._version, 0)]
@@ -128,8 +128,8 @@ class Answer:
 
     def _encode_constant_parts(self) -> tuple[bytes, bytes, int]:
         """What stands before and behind completion_tokens in a frame that is neither the first nor the last."""
-        prompt, cached, retractions = self._base
-        detail = b'{"device":%d,"host":0}' % cached if cached else b"null"
+        prompt, cached, retractions, by_tier = self._base
+        detail = msgspec.json.encode(by_tier)
         before = b"".join(
             (
                 self._head, b'null,"prompt_tokens":%d,"weight_version":' % prompt, self._version,
@@ -157,7 +157,7 @@ class Answer:
 
     def body(self, *, stamp: bool) -> bytes:
         """The JSON of a frame, or of the whole answer. `stamp` adds the time it was sent."""
-        prompt, cached, retractions = self._base
+        prompt, cached, retractions, by_tier = self._base
         logs = b"" if self.logs is None else self.logs.body()
         count = b"%d" % self.completion
         finish = b"null" if self.finish is None else encode(self.finish)
@@ -171,7 +171,7 @@ class Answer:
                 b',"weight_version":', self._version, latency, b",", spans, logs, b'"completion_tokens":', count,
             ]  # fmt: skip
         else:
-            detail = b'{"device":%d,"host":0}' % cached if cached else b"null"
+            detail = msgspec.json.encode(by_tier)
             parts += [
                 b',"prompt_tokens":%d,"weight_version":' % prompt, self._version,
                 b',"num_retractions":%d,' % retractions, logs, b'"reasoning_tokens":0,"completion_tokens":', count,

@@ -52,7 +52,6 @@ def _rank_load(
     prefill = options.mode == "prefill"
     decode = options.mode == "decode"
     total = options.max_total_tokens
-    prefill_seconds = snapshot.prefilled / options.prefill_rate + snapshot.prefill_steps * options.first_token_seconds
     return {
         "timestamp": snapshot.timestamp,
         "dp_rank": dp_rank,
@@ -71,7 +70,7 @@ def _rank_load(
         "cache_hit_rate": 0.0,
         "utilization": 0.0,
         "total_prefill_uncached_tokens": snapshot.prefilled,
-        "total_prefill_busy_us": int(prefill_seconds * 1e6),
+        "total_prefill_busy_us": snapshot.prefill_busy_us,
         "total_received_reqs": snapshot.received,
         "total_prefill_steps": snapshot.prefill_steps,
         "decode_moments": list(snapshot.decode_moments) if snapshot.decode_moments[0] else None,
@@ -143,6 +142,10 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
         "page_size": 1,
         "dtype": options.dtype,
         "kv_cache_dtype": options.kv_cache_dtype,
+        "enable_hierarchical_cache": options.hierarchical_cache,
+        "hicache_ratio": options.hicache_ratio,
+        "hicache_size": options.hicache_size,
+        "hicache_write_policy": "write_through",
         "hicache_storage_backend": options.hicache_storage_backend,
         "speculative_algorithm": options.speculative_algorithm,
         "speculative_num_steps": options.speculative_num_steps if limits.speculative else None,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from typing import NamedTuple
 
 from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.ranks.kv import Memory
@@ -18,6 +19,14 @@ from infctl_daemon.engine.sim.ranks.request import Request
 _HIT_RATE_SECONDS = 15.0  # SGLang's window
 _RESERVED_SHARE = 0.1
 """Share of what a request may still say that must have room when it is taken in."""
+
+
+class Prefill(NamedTuple):
+    """One step: the requests whose prefill it completes, the tokens that it computes, and how long it takes."""
+
+    batch: list[Request]
+    tokens: int
+    seconds: float
 
 
 class AttentionRank:
@@ -31,6 +40,7 @@ class AttentionRank:
         self._decode_moments: tuple[float, ...] = (0.0,) * 6
         self._prefill_steps = 0
         self._prefilled = 0
+        self._prefill_seconds = 0.0
         self._hits = 0
         self._totals = deque([(0.0, 0, 0)])  # time, `_hits` and `_prefilled` after each recent prefill step, and before
         self._miss_rate = 1.0  # by default SGLang matches no waiting request, but assumes its recent rate
@@ -38,6 +48,11 @@ class AttentionRank:
     @property
     def busy(self) -> bool:
         return bool(self.waiting or self.running or self._chunked)
+
+    @property
+    def prefill_rate(self) -> float:
+        """The tokens a second of all prefills so far, or 0, as the plugin measures it for the KV store."""
+        return self._prefilled / self._prefill_seconds if self._prefill_seconds else 0.0
 
     def publish(self, steps: int) -> Loads:
         """Evict what the last step displaced, send the KV events, and return the load."""
@@ -57,6 +72,7 @@ class AttentionRank:
             steps=steps,
             prefill_steps=self._prefill_steps,
             prefilled=self._prefilled,
+            prefill_busy_us=int(self._prefill_seconds * 1e6),
             received=self.received,
             decode_moments=self._decode_moments,
         )
@@ -74,21 +90,35 @@ class AttentionRank:
                 request.aborted = True
         return dropped
 
-    def begin_prefill(self) -> tuple[list[Request], int] | None:
-        """Return the requests whose prefill the next step completes and the tokens it computes; None without work."""
+    def begin_prefill(self) -> Prefill | None:
+        """Return the next step; None without work."""
         size = self._options.chunk_per_rank
+        copied_before = self.memory.copied
         batch = self._admit(size if size > 0 else math.inf)
         if not batch:
             return None
         new_tokens = sum(request.to_prefill for request in batch)
         excess = max(0, new_tokens - size) if size > 0 else 0
+        seconds = self._time_prefill(batch, excess, self.memory.copied - copied_before)
         self._chunked = batch.pop() if excess else None
         if self._chunked is not None:
             self._chunked.to_prefill = excess
         self.running += batch
-        return batch, new_tokens - excess
+        return Prefill(batch, new_tokens - excess, seconds)
 
-    def end_prefill(self, batch: list[Request], new_tokens: int) -> None:
+    def _time_prefill(self, batch: list[Request], excess: int, copied: int) -> float:
+        """Return the seconds for all but the last `excess` tokens. SGLang copies from the host while it computes."""
+        options = self._options
+        computing = 0.0
+        for request in batch:
+            end = request.held_tokens - (excess if request is batch[-1] else 0)
+            computing += options.prefill_seconds(request.held_tokens - request.to_prefill, end)
+        return options.first_token_seconds + max(
+            computing, copied * options.token_bytes_per_gpu / options.host_read_rate
+        )
+
+    def end_prefill(self, batch: list[Request], new_tokens: int, seconds: float) -> None:
+        self._prefill_seconds += seconds
         self._prefill_steps += 1
         self._prefilled += new_tokens
         self._update_miss_rate()
@@ -112,8 +142,11 @@ class AttentionRank:
         batch = [self._chunked] if self._chunked else []
         budget -= sum(request.to_prefill for request in batch)
         reserved = 0
-        while self.waiting and budget > 0 and len(batch) + len(self.running) < self._options.running_per_rank:
-            request = self.waiting[0]
+        for request in list(self.waiting):
+            if budget <= 0 or len(batch) + len(self.running) >= self._options.running_per_rank:
+                break
+            if self.memory.is_loading(request):
+                continue
             self._check(request)
             reserved += int(_RESERVED_SHARE * request.tokens_left)
             if (batch or self.running) and not self.memory.fits(reserved + self.memory.count_needed(request)):
@@ -123,7 +156,8 @@ class AttentionRank:
             request.to_prefill = 0 if self._options.mode == "decode" else uncached  # its partner has computed it
             budget -= request.to_prefill
             request.log_input(self.memory.start(request))
-            batch.append(self.waiting.popleft())
+            self.waiting.remove(request)
+            batch.append(request)
         if 0 < self._options.crash_above_running < len(batch) + len(self.running):
             raise RuntimeError("too many running requests")
         return batch

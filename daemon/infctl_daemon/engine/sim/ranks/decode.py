@@ -46,5 +46,5 @@ def _update(request: Request, finish: Finish | None) -> tuple[Any, ...]:
     if request.logprob_request is not None:
         logs = (request.input_logs if opening is not None else None, request.output_logs)
         request.output_logs = []
-    base = (len(request.ids), request.cached, request.retractions)
+    base = (len(request.ids), request.cached, request.retractions, request.cached_details)
     return (request.rid, new_ids, finish, base, opening, logs)

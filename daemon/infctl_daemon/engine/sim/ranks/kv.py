@@ -2,49 +2,93 @@
 
 A prefix is cached only after it was computed here with the same adapter and cache key. As in SGLang, requests that
 share a cached prefix hold it once. Other prefixes are evicted for them. Running requests never exceed the capacity.
+
+The host tier is written through, which is SGLang's default. It holds a copy of what the device has, so the two sizes
+do not add up. A prefix goes to the shared store once, when it reaches the host tier.
 """
 
 from __future__ import annotations
 
+import time
 import zlib
 from array import array
-from dataclasses import dataclass
 from functools import reduce
 from itertools import accumulate, islice
+from weakref import WeakKeyDictionary
 
 from infctl_daemon.engine.sim.ipc import ID_BYTES, unpack_ids
-from infctl_daemon.engine.sim.ranks.kv_events import KvEvents
-from infctl_daemon.engine.sim.ranks.kv_store import SharedKv
+from infctl_daemon.engine.sim.ranks.kv_events import DEVICE, HOST, KvEvents
+from infctl_daemon.engine.sim.ranks.kv_store import Loaded, SharedKv
 from infctl_daemon.engine.sim.ranks.radix import Node, RadixTree, Space
 from infctl_daemon.engine.sim.ranks.request import Request
 from infctl_daemon.engine.sim.sampling.tokens import fold
 
 
-@dataclass(slots=True)
-class _Hold:
-    """The last `node` of the prefix that a request has locked, and the `states` after each of its tokens."""
+class _Cache:
+    """The prefixes in one medium. `holds` has the last node of the prefix that each request has locked."""
 
-    node: Node
-    states: array[int]
+    def __init__(self, medium: str, events: KvEvents) -> None:
+        self._medium = medium
+        self._events = events
+        self.tree = RadixTree()
+        self.holds: dict[Request, Node] = {}
+
+    def hold(self, request: Request, space: Space, ids: bytes) -> Node:
+        """Move the request's lock to the longest cached prefix of `ids`."""
+        last = self.tree.lock(space, ids)
+        if request in self.holds:
+            self.tree.unlock(self.holds[request])
+        self.holds[request] = last
+        return last
+
+    def insert(self, request: Request, space: Space, ids: bytes, states: array[int]) -> int:
+        """Cache and hold all of `ids`, and return how many of them were there already."""
+        last = self.hold(request, space, ids)
+        known = last.end
+        if new_ids := ids[known * ID_BYTES :]:
+            node = self.holds[request] = self.tree.extend(last, space, new_ids, states[known : len(ids) // ID_BYTES])
+            keys = [state ^ request.space for state in node.states]
+            parent = last.states[-1] ^ request.space if known else None
+            tokens = list(unpack_ids(new_ids))
+            self._events.stored(self._medium, keys, parent, tokens, request.adapter, request.cache_salt)
+        return known
+
+    def evict(self, keep: int) -> None:
+        if keys := self.tree.evict(keep):
+            self._events.removed(self._medium, keys)
 
 
 class Memory:
-    """`capacity` tokens in all. `origin` is the state of the empty prefix; `keep` turns the prefix cache on."""
+    """`capacity` tokens on the device. `origin` is the state of the empty prefix; `keep` turns the prefix cache on."""
 
     def __init__(
-        self, capacity: int, origin: int, *, keep: bool, events: KvEvents | None = None, shared: SharedKv | None = None
+        self,
+        capacity: int,
+        origin: int,
+        *,
+        keep: bool,
+        host_capacity: int = 0,
+        events: KvEvents | None = None,
+        shared: SharedKv | None = None,
     ) -> None:
         self._shared = shared
         self.events = events or KvEvents(None)
         self._capacity = capacity
+        self._host_capacity = host_capacity
         self._origin = origin
         self._is_caching = keep
-        self._tree = RadixTree()
-        self._holds: dict[Request, _Hold] = {}
+        self._device = _Cache(DEVICE, self.events)
+        self._host = _Cache(HOST, self.events)
+        self._caches = [self._device, self._host] if host_capacity else [self._device]
+        # Weak, because a request may be aborted while it waits.
+        self._states: WeakKeyDictionary[Request, array[int]] = WeakKeyDictionary()  # after each of its tokens
+        self._loads: WeakKeyDictionary[Request, Loaded] = WeakKeyDictionary()
+        self.copied = 0  # tokens from the host to the device, since the start
 
     def clear(self) -> None:
-        """Empty the cache, which no request may hold."""
-        self._tree = RadixTree()
+        """Empty the caches, which no request may hold."""
+        for cache in self._caches:
+            cache.tree = RadixTree()
         self.events.cleared()
 
     def start(self, request: Request) -> int:
@@ -58,69 +102,93 @@ class Memory:
 
     def count_needed(self, request: Request) -> int:
         """Count the tokens that a waiting request would add to `used`: those that no other request holds."""
-        last, length = self._tree.match(self._space(request), request.pack())
+        last, length = self._device.tree.match(self._space(request), request.pack())
         locked = next((node.end for node in last.path() if node.locks), 0)
         return request.held_tokens - min(length, locked, request.max_cached)
 
+    def prefetch(self, request: Request) -> None:
+        """Begin to load from the shared store what no tier has of a new request's prompt."""
+        if self._shared:
+            states = self._compute_states(request)[: request.max_cached]
+            _, cached = self._match(request)
+            if loaded := self._shared.load(states, request.space, cached):
+                self._loads[request] = loaded
+
+    def is_loading(self, request: Request) -> bool:
+        return request in self._loads and time.monotonic() < self._loads[request].ready_at
+
     def enter(self, request: Request) -> int:
         """Hold memory until `release`, set the state after the prompt, and return how many tokens must be computed."""
-        last = self._tree.lock(self._space(request), request.pack()[: request.max_cached * ID_BYTES])
-        states = array("Q")
-        for node in reversed(list(last.path())):
-            states += node.states
-        self._holds[request] = _Hold(last, states)
-        self._extend_states(request, request.pack())
-        if request.out:  # it was retracted, and its state stands
-            return request.held_tokens - last.end
-        request.state = states[-1]
-        request.cached = last.end
-        if self._shared and (loaded := self._shared.load(states[: request.max_cached], request.space, last.end)):
-            request.cached, state = loaded
-            request.state = reduce(fold, request.ids[request.cached :], state)
-        return len(request.ids) - request.cached
+        states = self._compute_states(request)
+        ids = request.pack()[: request.max_cached * ID_BYTES]
+        lengths = [cache.hold(request, self._space(request), ids).end for cache in self._caches]
+        on_device = lengths[0]
+        cached = in_memory = max(lengths)
+        if not request.out:  # or else it was retracted, and its state and its report stand
+            request.state = states[-1]
+            loaded = self._loads.pop(request, None)
+            if loaded and loaded.start <= in_memory < loaded.end:
+                cached = loaded.end
+                request.state = reduce(fold, request.ids[cached:], loaded.state)
+            details: dict[str, int | str] = {"device": on_device, "host": in_memory - on_device}
+            if self._shared:
+                details |= {"storage": cached - in_memory, "storage_backend": "Backend"}  # the class in `kv_backend`
+            request.cached = cached
+            request.cached_details = details if cached else None
+        if cached > on_device:
+            self.copied += cached - on_device
+            self._insert(request, cached)
+        return request.held_tokens - cached
 
-    def _extend_states(self, request: Request, ids: bytes) -> None:
-        states = self._holds[request].states
-        state = states[-1] if states else self.start(request)
-        states.extend(islice(accumulate(unpack_ids(ids)[len(states) :], fold, initial=state), 1, None))
+    def _match(self, request: Request) -> tuple[Node, int]:
+        """Return the last node and the length of the request's longest prefix in any tier."""
+        matches = (cache.tree.match(self._space(request), request.pack()) for cache in self._caches)
+        return max(matches, key=lambda match: match[1])
+
+    def _compute_states(self, request: Request) -> array[int]:
+        """Return the state after each of its tokens. A token is hashed once, and not at all if it is cached."""
+        states = self._states.setdefault(request, array("Q"))
+        if not states:
+            last, length = self._match(request)
+            for node in reversed(list(last.path())):
+                states += node.states
+            del states[length:]
+        if len(states) < request.held_tokens:
+            state = states[-1] if states else self.start(request)
+            states.extend(islice(accumulate(unpack_ids(request.pack())[len(states) :], fold, initial=state), 1, None))
+        return states
+
+    def _insert(self, request: Request, tokens: int) -> int:
+        """Cache the request's first `tokens` in every tier, and return how many of them one had already."""
+        ids = request.pack()[: tokens * ID_BYTES]
+        states = self._compute_states(request)
+        return max(cache.insert(request, self._space(request), ids, states) for cache in self._caches)
 
     def remember(self, request: Request) -> None:
         """Keeps what was computed for a request so far."""
         if not self._is_caching or not request.cacheable:
             return
         computed = request.held_tokens - request.to_prefill
-        ids = request.pack()[: computed * ID_BYTES]
-        hold = self._holds[request]
-        last = self._tree.lock(self._space(request), ids)
-        self._tree.unlock(hold.node)
-        hold.node = last
-        known = last.end
-        if known == computed:
-            return
-        self._extend_states(request, ids)
-        new_ids = ids[known * ID_BYTES :]
-        hold.node = self._tree.extend(last, self._space(request), new_ids, hold.states[known:computed])
-        keys = [state ^ request.space for state in hold.node.states]
-        parent = last.states[-1] ^ request.space if known else None
-        self.events.stored(keys, parent, list(unpack_ids(new_ids)), request.adapter, request.cache_salt)
-        if self._shared:
+        known = self._insert(request, computed)
+        if self._shared and known < computed:
             rid = "" if request.out or request.to_prefill else request.rid
-            self._shared.save(hold.states[:computed], request.space, known, rid)
+            self._shared.save(self._states[request][:computed], request.space, known, rid)
 
     def release(self, request: Request) -> None:
         """Free what only this request holds. What was remembered of it stays until it is evicted."""
-        self._tree.unlock(self._holds.pop(request).node)
+        for cache in self._caches:
+            cache.tree.unlock(cache.holds.pop(request))
 
     def protect(self) -> None:
         """Have the shared store evict the prompts of running requests last."""
-        if self._shared and self._holds:
-            holds = tuple(self._holds.items())
-            self._shared.protect((hold.states[: len(request.ids)], request.space) for request, hold in holds)
+        if self._shared and (requests := tuple(self._device.holds)):
+            self._shared.protect((self._states[request][: len(request.ids)], request.space) for request in requests)
 
     @property
     def used(self) -> int:
-        """The tokens that requests hold, including those that they have yet to prefill."""
-        return self._tree.locked + sum(request.held_tokens - hold.node.end for request, hold in self._holds.items())
+        """The tokens that requests hold on the device, including those that they have yet to prefill."""
+        device = self._device
+        return device.tree.locked + sum(request.held_tokens - node.end for request, node in device.holds.items())
 
     def fits(self, tokens: int) -> bool:
         """Whether running requests may hold so many more tokens; kept prefixes give way."""
@@ -128,5 +196,5 @@ class Memory:
 
     def trim(self, used: int) -> None:
         """Evict prefixes that no request holds, until they fit beside `used` tokens."""
-        if keys := self._tree.evict(self._capacity - used + self._tree.locked):
-            self.events.removed(keys)
+        self._device.evict(self._capacity - used + self._device.tree.locked)
+        self._host.evict(self._host_capacity)

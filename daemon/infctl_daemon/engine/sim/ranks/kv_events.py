@@ -10,6 +10,9 @@ from typing import Any
 
 import msgspec
 
+DEVICE = "GPU"
+HOST = "CPU_PINNED"
+
 
 def _signed(keys: Sequence[int]) -> list[int]:
     return [key - (1 << 63) for key in keys]
@@ -43,7 +46,13 @@ class KvEvents:
         self.cleared()
 
     def stored(
-        self, keys: Sequence[int], parent: int | None, ids: Sequence[int], adapter: str | None, salt: str | None
+        self,
+        medium: str,
+        keys: Sequence[int],
+        parent: int | None,
+        ids: Sequence[int],
+        adapter: str | None,
+        salt: str | None,
     ) -> None:
         if self._socket is not None:
             optional = {name: value for name, value in (("cache_salt", salt), ("lora_name", adapter)) if value}
@@ -55,14 +64,14 @@ class KvEvents:
                     "token_ids": ids,
                     "block_size": 1,
                     "lora_id": None,
-                    "medium": "GPU",
+                    "medium": medium,
                     **optional,
                 }
             )
 
-    def removed(self, keys: Sequence[int]) -> None:
+    def removed(self, medium: str, keys: Sequence[int]) -> None:
         if self._socket is not None:
-            self._events.append({"type": "BlockRemoved", "block_hashes": _signed(keys), "medium": "GPU"})
+            self._events.append({"type": "BlockRemoved", "block_hashes": _signed(keys), "medium": medium})
 
     def cleared(self) -> None:
         if self._socket is not None:

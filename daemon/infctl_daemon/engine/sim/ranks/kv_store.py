@@ -1,25 +1,49 @@
-"""The simulator's side of a pool's KV store. A block holds the state after its page, so wrong KV gives wrong tokens."""
+"""The simulator's side of a pool's KV store. A block holds the state after its page, so wrong KV gives wrong tokens.
+
+A load reads its files at once, and says when a store with the given read rate would have delivered them. Loads take
+turns, as in SGLang's one thread for them. Writes take no simulated time.
+"""
 
 from __future__ import annotations
 
 import json
+import mmap
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
+from infctl_daemon.engine.sim.ranks.sparse_blocks import STATE_BYTES, SparseBlocks
+from infctl_engine import kv_blocks
 from infctl_engine.kv_running import PROTECT_EVERY
-from infctl_engine.kv_tier import Settings, Tier
+from infctl_engine.kv_tier import BlockFiles, Settings, Tier
 
-_BLOCK_BYTES = 4096
+_DISK_PAGE_BYTES = 4096  # a block up to this size has no room for a hole
+_BATCH_PAGES = 128  # SGLang asks its backend for so many at a time
 _MIN_LOAD_TOKENS = 256  # tokens; SGLang computes a shorter prefix
+
+
+class Loaded(NamedTuple):
+    """The tokens from `start` to `end`, and the `state` after them. `ready_at` is in monotonic seconds."""
+
+    start: int
+    end: int
+    state: int
+    ready_at: float
 
 
 class SharedKv:
     """A prefix is given as the `states` after each of its tokens, and the `space` of its cache key."""
 
-    def __init__(self, config: str, prefill_rate: float) -> None:
-        self._tier = Tier(Settings(**json.loads(config)["infctl"]), lambda: prefill_rate)
+    def __init__(self, config: str, prefill_rate: Callable[[], float], token_bytes: int, read_rate: float) -> None:
+        self._block_bytes = token_bytes * PAGE_TOKENS
+        self._block_seconds = self._block_bytes / read_rate
+        self._read_seconds = 0.0  # simulated, of all loads so far
+        self._busy_until = 0.0
+        files: BlockFiles = SparseBlocks(self._block_bytes) if self._block_bytes > _DISK_PAGE_BYTES else kv_blocks
+        settings = Settings(**json.loads(config)["infctl"])
+        self._tier = Tier(settings, prefill_rate, files=files, load_clock=lambda: time.monotonic() + self._read_seconds)
         self._writer = ThreadPoolExecutor(1)
         self._protect_at = 0.0
 
@@ -29,15 +53,34 @@ class SharedKv:
             self._protect_at = time.monotonic() + PROTECT_EVERY
             self._tier.protect(reversed(_pages(states, space)) for states, space in prompts)
 
-    def load(self, states: Sequence[int], space: int, cached: int) -> tuple[int, int] | None:
-        """Return the length and state of a prefix longer than `cached`, if the store has one."""
+    def load(self, states: Sequence[int], space: int, cached: int) -> Loaded | None:
+        """Load what the store has of a prefix beyond its first `cached` tokens."""
+        began = max(time.monotonic(), self._busy_until)
         first = cached // PAGE_TOKENS
         pages = _pages(states, space)[first:]
         pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS else []
-        loaded: list[int] = []
-        if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS:
-            self._tier.load(pages, _BLOCK_BYTES, PAGE_TOKENS, lambda _, data: loaded.append(int.from_bytes(data[-8:])))
-        return ((first + len(loaded)) * PAGE_TOKENS, loaded[-1]) if loaded else None
+        if len(pages) * PAGE_TOKENS < _MIN_LOAD_TOKENS or not (loaded := self._read(pages)):
+            return None
+        self._busy_until = began + len(loaded) * self._block_seconds
+        return Loaded(first * PAGE_TOKENS, (first + len(loaded)) * PAGE_TOKENS, loaded[-1], self._busy_until)
+
+    def _read(self, pages: Sequence[str]) -> list[int]:
+        """Return the state after each of the leading pages that can be loaded."""
+        states: list[int] = []
+
+        def use(_index: int, data: memoryview) -> None:
+            states.append(int.from_bytes(data[-STATE_BYTES:]))
+            self._read_seconds += self._block_seconds
+
+        for at in range(0, len(pages), _BATCH_PAGES):
+            if self._tier.load(pages[at : at + _BATCH_PAGES], self._block_bytes, PAGE_TOKENS, use) < _BATCH_PAGES:
+                break
+        return states
+
+    def _make_block(self, state: int) -> memoryview:
+        block = memoryview(mmap.mmap(-1, self._block_bytes))  # its zeros cost nothing until they are read
+        block[-STATE_BYTES:] = state.to_bytes(STATE_BYTES)
+        return block
 
     def save(self, states: Sequence[int], space: int, known: int, rid: str) -> None:
         """Publish, in the background, the pages that end after the first `known` tokens. With a `rid`, time it."""
@@ -53,7 +96,7 @@ class SharedKv:
                 new_pages,
                 parent,
                 PAGE_TOKENS,
-                lambda at: memoryview((int(new_pages[at]) ^ space).to_bytes(_BLOCK_BYTES)),
+                lambda at: self._make_block(int(new_pages[at]) ^ space),
             )
 
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 _SHM = Path("/dev/shm")
 
-_FORMAT = struct.Struct("=d9q6d")
+_FORMAT = struct.Struct("=d10q6d")
 _IN_STEP = -1  # the byte after the loads of all attention ranks
 
 
@@ -32,6 +32,7 @@ class Loads(NamedTuple):
     steps: int
     prefill_steps: int
     prefilled: int
+    prefill_busy_us: int
     received: int
     decode_moments: tuple[float, ...]
 

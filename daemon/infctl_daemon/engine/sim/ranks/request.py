@@ -32,6 +32,7 @@ class Request:
     """A request that waits or runs. `params` is what `intake.Generate.params` made."""
 
     __slots__ = (
+        "__weakref__",
         "_adjust",
         "_banned",
         "_carried",
@@ -59,6 +60,7 @@ class Request:
         "cache_salt",
         "cacheable",
         "cached",
+        "cached_details",
         "dp_rank",
         "features",
         "ids",
@@ -95,6 +97,7 @@ class Request:
         self.out: list[int] = []
         self.sent = 0
         self.cached = 0
+        self.cached_details: dict[str, int | str] | None = None
         self.to_prefill = 0
         self.features: list[str] = params["features"]
         self.state = 0

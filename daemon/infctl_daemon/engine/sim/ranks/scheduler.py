@@ -32,6 +32,7 @@ log = logging.getLogger("sim")
 
 HEALTH_PREFIX = "HEALTH_CHECK_"
 _BACKLOG_POLL_SECONDS = 0.005
+_LOAD_POLL_SECONDS = 0.005  # SGLang spins while it waits for the store; this is short beside any prefill step
 
 
 class Scheduler:
@@ -50,13 +51,7 @@ class Scheduler:
         self._tokenizer_path = str(folder / "tokenizer.json")
         self._tokenizer: Any = None
         start = origin(options.random_seed, _weights_name(folder, options.weight_version))
-        config = options.kv_store_config or ""
-        self._ranks: list[AttentionRank] = []
-        for number in range(options.attn_dp_size):
-            events = KvEvents(options.kv_events_config, number)
-            shared = SharedKv(config, options.prefill_rate) if '"infctl"' in config else None
-            memory = Memory(options.max_total_tokens, start, keep=options.radix_cache, events=events, shared=shared)
-            self._ranks.append(AttentionRank(options, memory))
+        self._ranks = [_make_rank(options, number, start) for number in range(options.attn_dp_size)]
         self._compiled: set[str] = set()
         self._deferred: list[tuple[Any, ...]] = []
         self._slowdown = 1.0
@@ -81,7 +76,7 @@ class Scheduler:
                 self._step()
                 self._publish()
             else:
-                self._idle()
+                self._idle(self._options.idle_seconds)
             while self._deferred:
                 self._handle(self._deferred.pop(0))
         self._collective.leave()
@@ -96,12 +91,12 @@ class Scheduler:
 
     # -- messages -------------------------------------------------------------------------------------------
 
-    def _idle(self) -> None:
+    def _idle(self, seconds: float) -> None:
         """One turn without work. The ranks agree on "nothing to do" as well, as SGLang's broadcast does."""
         self._collective.begin(0)
         self._collective.complete()
         self._publish()
-        message = self._control.poll(_BACKLOG_POLL_SECONDS if self._output.behind else self._options.idle_seconds)
+        message = self._control.poll(_BACKLOG_POLL_SECONDS if self._output.behind else seconds)
         while message is not None:
             self._handle(message)
             message = self._control.poll(0)
@@ -178,20 +173,21 @@ class Scheduler:
         limit = self._options.max_queued_requests if self._options.mode == "null" else None
         if limit is not None and len(rank.waiting) >= limit:
             full = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
-            self._output.send([(rid, [], full, (0, 0, 0), None, None)])
+            self._output.send([(rid, [], full, (0, 0, 0, None), None, None)])
             return
         scripted_ids = recital(list(unpack_ids(ids)), self._load_tokenizer()) if self._options.recite else None
         request = Request(rid, ids, params, self._vocab, self._decode_text, self._options.eos_every, scripted_ids)
         if not request.restore():
             refused = {"type": "abort", "status_code": 400, "message": "infctl: the grammar refuses the carried tokens"}
-            self._output.send([(rid, [], refused, (0, 0, 0), None, None)])
+            self._output.send([(rid, [], refused, (0, 0, 0, None), None, None)])
             return
+        rank.memory.prefetch(request)
         rank.waiting.append(request)
 
     def _abort(self, prefix: str) -> None:
         finish = {"type": "abort", "message": "Abort in waiting queue"}
         if dropped := [request for rank in self._ranks for request in rank.abort(prefix)]:
-            self._output.send([(request.rid, [], finish, (0, 0, 0), None, None) for request in dropped])
+            self._output.send([(request.rid, [], finish, (0, 0, 0, None), None, None) for request in dropped])
 
     def _decode_text(self, ids: Any) -> str:
         return str(self._load_tokenizer().decode(list(ids), skip_special_tokens=False))
@@ -211,21 +207,24 @@ class Scheduler:
         options = self._options
         prefills = {rank: prefill for rank in self._ranks if (prefill := rank.begin_prefill())}
         decoding = [rank for rank in self._ranks if rank.running and rank not in prefills]
+        if not prefills and not decoding:  # every request waits for the KV store
+            self._idle(_LOAD_POLL_SECONDS)
+            return
         seconds = 0.0
         for rank in decoding:
             rank.make_room(options.steps_per_turn * options.drafts)
             step_seconds = options.decode_seconds + options.decode_seconds_each * len(rank.running)
             seconds = max(seconds, step_seconds * options.steps_per_turn)
-        for batch, tokens in prefills.values():
-            seconds = max(seconds, options.first_token_seconds + tokens / options.prefill_rate + self._compile(batch))
+        for prefill in prefills.values():
+            seconds = max(seconds, prefill.seconds + self._compile(prefill.batch))
         if prefills:
             self._await_prefill(seconds)
         else:
             self._await_decode(seconds)
         self._steps += 1
-        for rank, (batch, tokens) in prefills.items():
-            rank.end_prefill(batch, tokens)
-            self._emit(rank, batch)
+        for rank, prefill in prefills.items():
+            rank.end_prefill(*prefill)
+            self._emit(rank, prefill.batch)
         for rank in decoding:
             self._decode(rank, seconds * self._slowdown)
 
@@ -272,6 +271,25 @@ class Scheduler:
             self._control.send(("healthy",))
         for request in done:
             rank.finish(request)
+
+
+def _make_rank(options: Options, number: int, start: int) -> AttentionRank:
+    config = options.kv_store_config or ""
+    shared = None
+    if '"infctl"' in config:
+        read_rate = options.store_read_rate / options.attn_dp_size
+        shared = SharedKv(config, lambda: rank.prefill_rate, options.kv_bytes_per_token, read_rate)
+    events = KvEvents(options.kv_events_config, number)
+    memory = Memory(
+        options.max_total_tokens,
+        start,
+        keep=options.radix_cache,
+        host_capacity=options.host_tokens,
+        events=events,
+        shared=shared,
+    )
+    rank: AttentionRank = AttentionRank(options, memory)
+    return rank
 
 
 def _weights_name(folder: Path, weight_version: str) -> str:
