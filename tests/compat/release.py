@@ -62,6 +62,7 @@ RELEASES = (
     Release("0.1.0", "b571641", agent_apis=False),
     Release("0.2.0", "3356d7b"),
     Release("0.3.0", "938a2f2"),
+    Release("0.4.0", "c97fc94"),
 )
 
 

@@ -41,6 +41,7 @@ RECORDS = {
     "idem/*": streams.IdemRecord,
     "intents/*/status/*": intents.IntentStatus,
     "intents/*": intents.Intent,
+    "nodes/*/history": Record,
     "nodes/*/lease": cluster.NodeLease,
     "nodes/@controller/leader": controller.Leader,
     "nodes/*/notification": notifications.Notification,
