@@ -39,6 +39,7 @@ class Agent:
         self._connected_to: ClusterInfo | None = None
         self._learners: dict[int, float] = {}  # when each was first seen
         self._problems: dict[str, str] = {}
+        self._last_snapshot_at: float | None = None  # on the monotonic clock, since the wall clock can jump
 
     async def run(self) -> None:
         state = require_state()
@@ -183,8 +184,13 @@ class Agent:
         await self._adopt(state, reply.cluster)
 
     async def _take_snapshot(self, state: HostState) -> None:
-        if abs(time.time() - snapshots.last_taken_at()) >= state.cluster.snapshot_seconds:
+        if self._last_snapshot_at is None:
+            age = time.time() - snapshots.last_taken_at()
+            self._last_snapshot_at = time.monotonic() - age
+        if time.monotonic() - self._last_snapshot_at >= state.cluster.snapshot_seconds:
             self._log(f"saved {await snapshots.take(state, snapshots.SCHEDULED)}")
+            self._last_snapshot_at = time.monotonic()
+            snapshots.prune()
 
 
 def save_access(registry: Registry, records: dict[str, str]) -> None:

@@ -1,4 +1,7 @@
-"""Takes and restores etcd's snapshots. They hold prompts and engine keys, so only root can read them."""
+"""Takes and restores etcd's snapshots. They hold prompts and engine keys, so only root can read them.
+
+Invariant: scheduled snapshots are numbered and deleted in that order, so a wrong clock never decides which ones stay.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import asyncio
 import hashlib
 import json
 import mmap
+import re
 import shutil
 import time
 from collections.abc import Callable
@@ -22,18 +26,41 @@ from infctl.client.hosts.state import ETCD_PORT, FOLDER, STATE_FILE, HostState
 from infctl.client.hosts.tokens import digest_ca
 from infctl.client.ops.controller import set_paused
 from infctl.config.host_address import in_url
-from infctl.domain.errors import ConfigError, InfctlError, NodeUnreachable
+from infctl.domain.errors import ConfigError, InfctlError, NodeUnreachable, StoreUnavailable
 
 SNAPSHOTS = Path("/var/lib/infctl/snapshots")
 ACCESS_FILE = FOLDER / "access.json"  # the agent's copy of `Registry.export_access`
 SCHEDULED = "scheduled"
 MAX_SCHEDULED = 5
+_SCHEDULED_NAME = re.compile(rf"{SCHEDULED}-\d{{8}}T\d{{6}}Z(?:-(\d+))?\.db")  # 0.4.0 wrote no number
 _DATABASE = "member/snap/db"
 _DIGEST_BYTES = 32  # etcd appends the SHA-256
 
 
 def last_taken_at() -> float:
-    return max((file.stat().st_mtime for file in SNAPSHOTS.glob("*.db")), default=0.0)
+    """Return the time of the newest snapshot that is not dated in the future, or 0."""
+    times = (file.stat().st_mtime for file in SNAPSHOTS.glob("*.db"))
+    return max((taken_at for taken_at in times if taken_at <= time.time()), default=0.0)
+
+
+def _list_scheduled() -> list[tuple[int, Path]]:
+    """Return the scheduled snapshots with their numbers, oldest first."""
+    matches = (_SCHEDULED_NAME.fullmatch(path.name) for path in SNAPSHOTS.iterdir())
+    return sorted((int(match[1] or 0), SNAPSHOTS / match[0]) for match in matches if match)
+
+
+def _choose_path(label: str) -> Path:
+    name = f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+    if label == SCHEDULED:
+        last_number = max((number for number, _ in _list_scheduled()), default=0)
+        name += f"-{last_number + 1}"
+    return SNAPSHOTS / f"{name}.db"
+
+
+def prune() -> None:
+    """Delete all but the last scheduled snapshots. Raises OSError."""
+    for _, path in _list_scheduled()[:-MAX_SCHEDULED]:
+        path.unlink()
 
 
 async def take(state: HostState, label: str) -> Path:
@@ -42,16 +69,16 @@ async def take(state: HostState, label: str) -> Path:
     if shutil.disk_usage(SNAPSHOTS).free < 2 * (DATA / _DATABASE).stat().st_size:
         raise ConfigError(f"a snapshot would fill {SNAPSHOTS}", hint="make room there")
     async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
-        await registry.store.get(registry.keys.format)  # a member that is cut off would give old data
-    path = SNAPSHOTS / f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.db"
+        ca_digest = await registry.store.get(registry.keys.ca_digest)  # fails on a cut-off member, whose data is old
+    if ca_digest is None and label == SCHEDULED:  # empty snapshots would replace the good ones
+        raise StoreUnavailable("etcd has been emptied; the old snapshots stay", hint="run infctl cluster restore FILE")
+    path = _choose_path(label)
     unverified = SNAPSHOTS / f".{label}"
     flags = [f"--cacert={FOLDER}/ca.pem", f"--cert={FOLDER}/control.pem", f"--key={FOLDER}/control.key"]
     flags.append(f"--endpoints=https://{in_url(state.address)}:{ETCD_PORT}")
     await _run_tool("etcdctl", *flags, "snapshot", "save", unverified)
     await asyncio.to_thread(verify, unverified)
     unverified.replace(path)
-    for old in sorted(SNAPSHOTS.glob(f"{SCHEDULED}-*.db"))[:-MAX_SCHEDULED]:
-        old.unlink()
     return path
 
 
