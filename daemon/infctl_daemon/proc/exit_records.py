@@ -65,7 +65,8 @@ def write(folder: Path, record: ExitRecord) -> None:
     if (records_dir / f"{record.launch}.json").exists():
         return
     write_durably(records_dir / f"{record.launch}.json", msgspec.json.encode(record))
-    records = read(folder, record.group)
+    # the new record comes first, also if the clock has been set back
+    records = sorted(read(folder, record.group), key=lambda ended: ended.launch != record.launch)
     for old in records[MAX_RECORDS:]:
         (records_dir / f"{old.launch}.json").unlink(missing_ok=True)
     _drop_logs(folder, record.group, {ended.launch for ended in records[:MAX_RECORDS]})

@@ -33,7 +33,7 @@ def save(report: DrillReportView) -> Path:
     """Write the report and delete the oldest beyond `MAX_REPORTS`. Raises ConfigError."""
     path = folder() / f"{report.metadata.name}.json"
     replace_file(path, msgspec.json.encode(report).decode())
-    for old in sorted(folder().glob("*-*.json"), key=lambda file: file.stat().st_mtime)[:-MAX_REPORTS]:
+    for old in sorted(folder().glob("*-*.json"), key=lambda file: (file == path, file.stat().st_mtime))[:-MAX_REPORTS]:
         old.unlink(missing_ok=True)
     return path
 

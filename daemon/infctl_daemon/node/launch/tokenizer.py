@@ -131,7 +131,8 @@ async def _fill_cache(path: Path, ask: Callable[[], Awaitable[bytes]]) -> None:
         if not path.exists():
             await asyncio.to_thread(write_durably, path, await ask())
         path.touch()
-        for old in sorted(path.parent.glob("*.json"), key=lambda file: file.stat().st_mtime)[:-MAX_CACHED_FILES]:
+        oldest_first = sorted(path.parent.glob("*.json"), key=lambda file: (file == path, file.stat().st_mtime))
+        for old in oldest_first[:-MAX_CACHED_FILES]:
             old.unlink()
 
 
