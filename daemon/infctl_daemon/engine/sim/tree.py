@@ -80,7 +80,6 @@ class Tree:
         for sock in self._sockets:
             if sock not in used:
                 sock.close()
-        self._sockets = list(used)
 
     def start(self) -> None:
         """Forks all children of this node. Call before there is an event loop or a thread."""
