@@ -141,7 +141,7 @@ def _start_server() -> socket.socket:
     return local_end
 
 
-def _import_everything() -> None:
+def import_everything() -> None:
     importlib.import_module("infctl_daemon.runtime.first")
     packages = ["infctl_daemon", "infctl"]
     for package in packages:
@@ -270,7 +270,7 @@ def main() -> None:
     with contextlib.suppress(OSError):  # the caller then starts its processes as usual
         _show_in_proc(sys.orig_argv, _first_env)
         gc.disable()
-        _import_everything()
+        import_everything()
         gc.freeze()
         gc.enable()
         _set_by_imports.update((name, value) for name, value in os.environ.items() if name not in _first_env)

@@ -234,15 +234,15 @@ class MemoryStore:
         lease.timer = loop.call_at(lease.ends_at, self.expire, lease_id)
 
     def under(self, prefix: str) -> Iterable[KeyValue]:
-        return (self._current[key] for key in sorted(self._current) if key.startswith(prefix))
+        return (self._current[key] for key in sorted([key for key in self._current if key.startswith(prefix)]))
 
     def _under_at(self, prefix: str, revision: int) -> Iterable[KeyValue]:
         self._check_revision(revision, oldest=self.compact_revision)
-        for key in sorted(self._versions):
+        for key in sorted([key for key in self._versions if key.startswith(prefix)]):
             versions = self._versions[key]
             index = bisect.bisect_right(versions, revision, key=lambda version: version[0])
             kv = versions[index - 1][1] if index else None
-            if kv is not None and key.startswith(prefix):
+            if kv is not None:
                 yield kv
 
     def _evaluate(self, compare: Compare) -> bool:

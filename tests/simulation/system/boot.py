@@ -1,0 +1,123 @@
+"""Runs a function in a new simulation. That takes a fork, because nothing that it replaces is ever put back."""
+
+from __future__ import annotations
+
+import faulthandler
+import functools
+import gc
+import importlib
+import os
+import pickle
+import resource
+import signal
+import sys
+import tempfile
+import traceback
+import types
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from tests.simulation.system import clocks, files, kernel, loop, network, processes, seams, threads
+from tests.support.processes.preload import import_everything
+
+T = TypeVar("T")
+
+REAL_SECONDS = 1200.0  # ends a simulation that spins, or blocks in a real call
+_REPLACEMENTS = {
+    id(real): (real, simulated)
+    for module in (clocks, files, network, processes, seams)
+    for real, simulated in module.REPLACEMENTS.items()
+}
+_KEEP_REAL = (__package__, "_pytest.timing", "posix", "_io")  # the import system uses the last two
+_LATE_IMPORTS = (f"{__package__}.etcd", "infctl_daemon.engine.sim.__main__", "httpcore", "anyio._backends._asyncio")
+_real_exit = os._exit
+
+
+class SimulationFailed(Exception):
+    pass
+
+
+def _replace(value: Any) -> Any:
+    return _REPLACEMENTS[id(value)][1] if id(value) in _REPLACEMENTS else value
+
+
+def _keeps_real(module: str | None) -> bool:
+    return module in _KEEP_REAL or str(module).startswith(__package__)
+
+
+@functools.cache
+def prepare() -> list[Callable[[], None]]:
+    """Import the product once for all forks. Return an assignment for each name that is bound to a real function."""
+    gc.disable()  # imports leave no garbage
+    import_everything()
+    for name in _LATE_IMPORTS:
+        importlib.import_module(name)
+    namespaces = [vars(module) for name, module in sys.modules.items() if module and not _keeps_real(name)]
+    assignments = []
+    for function in gc.get_objects():
+        if type(function) is not types.FunctionType or _keeps_real(function.__module__):
+            continue
+        namespaces.append(function.__kwdefaults__ or {})
+        if any(id(value) in _REPLACEMENTS for value in function.__defaults__ or ()):
+            defaults = tuple(map(_replace, function.__defaults__))
+            assignments.append(functools.partial(setattr, function, "__defaults__", defaults))
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            if "_dflt_" in name and id(cell.cell_contents) in _REPLACEMENTS:  # a dataclass's default factory
+                assignments.append(functools.partial(setattr, cell, "cell_contents", _replace(cell.cell_contents)))
+    for namespace in namespaces:
+        if changes := {name: _replace(value) for name, value in namespace.items() if id(value) in _REPLACEMENTS}:
+            assignments.append(functools.partial(namespace.update, changes))
+    gc.enable()
+    return assignments
+
+
+def _install(seed: int, folder: Path) -> None:
+    gc.freeze()
+    gc.set_threshold(100_000, 20, 20)
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    os.environ["TOKENIZERS_PARALLELISM"] = "false"
+    first = kernel.boot(seed, dict(os.environb))
+    files.install(folder)
+    for assign in prepare():
+        assign()
+    clocks.install(seed)
+    threads.install()
+    network.install()
+    loop.install()
+    processes.install(first)
+    seams.install()
+
+
+def simulate(function: Callable[[], T], seed: int = 0, real_seconds: float = REAL_SECONDS) -> T:
+    """Return the function's result, which must be picklable. Raises SimulationFailed."""
+    prepare()
+    sys.stdout.flush()
+    with tempfile.TemporaryDirectory(prefix="infctl-system-") as folder, tempfile.TemporaryFile() as output:
+        pid = os.fork()
+        if pid == 0:
+            code = 1
+            try:
+                faulthandler.dump_traceback_later(real_seconds, exit=True, file=output)
+                _install(seed, Path(folder))
+                output.write(pickle.dumps(function()))
+                code = 0
+            except BaseException:
+                output.write(traceback.format_exc().encode())
+            finally:
+                try:
+                    output.flush()
+                    sys.stdout.flush()
+                finally:
+                    _real_exit(code)
+        try:
+            _, status = os.waitpid(pid, 0)
+        except BaseException:
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+            raise
+        output.seek(0)
+        if status:
+            raise SimulationFailed(output.read().decode() or f"exit code {os.waitstatus_to_exitcode(status)}")
+        return pickle.load(output)

@@ -1,0 +1,280 @@
+"""A private network that can be partitioned.
+
+TCP becomes abstract Unix sockets, so that epoll and `os.write` work as usual and nothing reaches a real network.
+Across a partition, data and connection attempts are held until it ends, as retransmissions would have it.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import errno
+import ipaddress
+import itertools
+import os
+import select
+import socket
+from collections.abc import Callable, Iterator
+
+from tests.simulation.system import files, kernel
+from tests.simulation.system.kernel import Process
+
+Side = Callable[[Process], bool]
+BACKLOG = 4096  # a full Unix socket refuses at once, where TCP would try again
+
+_real_epoll = select.epoll
+_real_getpid = os.getpid
+_ports = itertools.cycle(range(32768, 61000))
+_owners: dict[bytes, Process] = {}  # who has last bound each name
+_connections: dict[int, tuple[Process, Process]] = {}  # both ends, by descriptor
+_open_fds: set[int] = set()
+_partitions: list[tuple[Side, Side]] = []
+_held: list[Callable[[], None]] = []  # what to try again when a partition ends
+
+
+@contextlib.contextmanager
+def partition(side: Side, other_side: Side | None = None) -> Iterator[None]:
+    """Cut some processes off from others, by default from all the rest. Socket pairs and pipes keep working."""
+    sides = (side, other_side or (lambda process: not side(process)))
+    _partitions.append(sides)
+    try:
+        yield
+    finally:
+        _partitions.remove(sides)
+        retries = _held.copy()
+        _held.clear()
+        for retry in retries:
+            retry()
+
+
+def is_cut(first: Process, second: Process) -> bool:
+    return any((left(first) and right(second)) or (left(second) and right(first)) for left, right in _partitions)
+
+
+def _is_held(fd: int) -> bool:
+    return fd in _connections and is_cut(*_connections[fd])
+
+
+def _make_name(address) -> bytes:
+    if isinstance(address, tuple):
+        return f"\0simulation-{_real_getpid()}|tcp|{_resolve(address[0])}|{address[1]}".encode()
+    path = os.fsencode(address)
+    return b"\0simulation-%d%b" % (_real_getpid(), path) if path.startswith(b"\0") else path
+
+
+def _resolve(host: str | bytes | None) -> str:
+    host = os.fsdecode(host or "localhost")
+    try:
+        return "127.0.0.1" if host in ("localhost", "0.0.0.0") else str(ipaddress.IPv4Address(host))
+    except ValueError:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from None
+
+
+def _getaddrinfo(host, port, *_, **__):
+    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (_resolve(host), int(port or 0)))]
+
+
+def _blocking(method, events: int, flags_position: int = 1):
+    """Let a socket's method wait in virtual time."""
+
+    def call(self, *arguments):
+        while True:
+            try:
+                return method(self, *arguments)
+            except BlockingIOError:
+                if self._timeout == 0 or socket.MSG_DONTWAIT in arguments[flags_position:]:
+                    raise
+            began = kernel.now
+            kernel.wait(self._timeout, [(self.fileno(), events)])
+            if self._timeout is not None and kernel.now >= began + self._timeout:
+                raise TimeoutError("timed out")
+
+    return call
+
+
+class Socket(socket.socket):
+    """It is open until the last process that has it closes it or ends."""
+
+    def __init__(self, family=-1, type=-1, proto=-1, fileno=None):
+        if fileno is None:
+            self._is_tcp = family in (-1, socket.AF_INET) and type in (-1, socket.SOCK_STREAM)
+            if not self._is_tcp and family != socket.AF_UNIX:
+                raise OSError(errno.EAFNOSUPPORT, "the simulation has only TCP over IPv4, and Unix sockets")
+        elif fileno in _open_fds:  # inherited, and that object will close it
+            fileno = os.dup(fileno)
+        super().__init__(socket.AF_UNIX, type, 0, fileno)
+        super().setblocking(False)
+        _open_fds.add(self.fileno())
+        self._timeout = None
+        self._error = 0
+        self._holders: list[Process] = []
+        self.share(kernel.current.process)
+        if fileno is not None:
+            files.disown(fileno)
+            self._is_tcp = b"|tcp|" in os.fsencode(super().getsockname())
+            with contextlib.suppress(OSError, KeyError):  # a listener, or one of a pair
+                _connections[fileno] = (kernel.current.process, _owners[super().getpeername()])
+
+    def share(self, process: Process) -> None:
+        self._holders.append(process)
+        process.resources[self] = lambda: self._drop(process)
+
+    def _drop(self, process: Process) -> None:
+        process.resources.pop(self, None)
+        self._holders = [holder for holder in self._holders if holder is not process]
+        if not self._holders:
+            _connections.pop(self.fileno(), None)
+            _open_fds.discard(self.fileno())
+            _socket.socket.close(self)
+
+    def _real_close(self):
+        self._drop(kernel.current.process)
+
+    def detach(self):
+        _open_fds.discard(self.fileno())
+        return files.own(super().detach())
+
+    @property
+    def family(self):
+        return socket.AF_INET if self._is_tcp else socket.AF_UNIX
+
+    def bind(self, address):
+        if self._is_tcp and not address[1]:
+            return self._bind_any_port(_resolve(address[0]))
+        name = _make_name(address)
+        super().bind(name)
+        _owners[name] = kernel.current.process
+
+    def _bind_any_port(self, host: str = "127.0.0.1") -> None:
+        for port in _ports:
+            try:
+                return self.bind((host, port))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+
+    def listen(self, backlog=0):
+        super().listen(BACKLOG)
+
+    def connect(self, address):
+        name = _make_name(address)
+        if name in _owners:
+            if not super().getsockname():
+                self._bind_any_port()
+            _connections[self.fileno()] = (kernel.current.process, _owners[name])
+        if _is_held(self.fileno()):
+            _held.append(lambda: self._retry_connect(name))
+            raise BlockingIOError(errno.EINPROGRESS, "in progress")
+        super().connect(name)
+
+    def _retry_connect(self, name: bytes) -> None:
+        if _is_held(self.fileno()):
+            _held.append(lambda: self._retry_connect(name))
+        else:
+            self._error = super().connect_ex(name)
+
+    def _parse(self, name):
+        if not self._is_tcp:
+            return name
+        *_, host, port = (name or b"0.0.0.0|0").decode().split("|")
+        return host, int(port)
+
+    def getsockname(self):
+        return self._parse(super().getsockname())
+
+    def getpeername(self):
+        return self._parse(super().getpeername())
+
+    def accept(self):
+        connection, name = super().accept()
+        return connection, self._parse(name)
+
+    def setsockopt(self, *_):
+        pass
+
+    def getsockopt(self, level, option, *size):
+        if level == socket.IPPROTO_TCP:
+            return bytes(*size) if size else 0
+        return self._error if option == socket.SO_ERROR else super().getsockopt(level, option, *size)
+
+    def settimeout(self, seconds):
+        self._timeout = seconds
+
+    def gettimeout(self):
+        return self._timeout
+
+    def setblocking(self, is_blocking):
+        self._timeout = None if is_blocking else 0.0
+
+    def sendall(self, data):
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self.send(rest) :]
+
+    _accept = _blocking(_socket.socket._accept, select.EPOLLIN)
+    recv = _blocking(_socket.socket.recv, select.EPOLLIN)
+    recv_into = _blocking(_socket.socket.recv_into, select.EPOLLIN, 2)
+    send = _blocking(_socket.socket.send, select.EPOLLOUT)
+
+
+class Epoll:
+    """Waits in virtual time, and reports nothing of a connection while it is cut."""
+
+    def __init__(self) -> None:
+        self._epoll = _real_epoll()
+        self._events: dict[int, int] = {}
+        self._descriptors = [(self._epoll.fileno(), select.EPOLLIN)]
+        self.fileno = self._epoll.fileno
+        self.close = kernel.current.process.resources[self] = self._epoll.close
+
+    def register(self, fd: int, events: int) -> None:
+        self._epoll.register(fd, events)
+        self._events[fd] = events
+
+    def modify(self, fd: int, events: int) -> None:
+        self.unregister(fd)
+        self.register(fd, events)
+
+    def unregister(self, fd: int) -> None:
+        del self._events[fd]
+        with contextlib.suppress(FileNotFoundError):  # it is held
+            self._epoll.unregister(fd)
+
+    def poll(self, timeout: float = -1, max_events: int = -1) -> list[tuple[int, int]]:
+        if timeout:
+            kernel.wait(None if timeout < 0 else timeout, self._descriptors)
+        ready = self._epoll.poll(0, max_events)
+        return [event for event in ready if not self._hold(event[0])] if _partitions else ready
+
+    def _hold(self, fd: int) -> bool:
+        def resume() -> None:
+            if fd in self._events and not self._epoll.closed:
+                self.modify(fd, self._events[fd])
+
+        if is_held := _is_held(fd):
+            self._epoll.unregister(fd)
+            _held.append(resume)
+        return is_held
+
+
+def _select(readers, writers, _errors, timeout=None):
+    watched = [(file, select.POLLIN) for file in readers] + [(file, select.POLLOUT) for file in writers]
+    descriptors = [(file if isinstance(file, int) else file.fileno(), events) for file, events in watched]
+    poll = select.poll()
+    for descriptor in descriptors:
+        poll.register(*descriptor)
+    ready = dict(kernel.wait_until(lambda: poll.poll(0), timeout, descriptors))
+    if not ready:
+        return [], [], []
+    found = [file for (file, _), (fd, _) in zip(watched, descriptors, strict=True) if fd in ready]
+    return [file for file in readers if file in found], [file for file in writers if file in found], []
+
+
+REPLACEMENTS = {select.select: _select, socket.getaddrinfo: _getaddrinfo}
+
+
+def install() -> None:
+    socket.socket = Socket
+    socket.getfqdn = lambda name="": name or "localhost"
+    socket.gethostname = lambda: kernel.current.process.host
+    select.epoll = Epoll

@@ -1,0 +1,66 @@
+"""All that the simulation changes above the operating system: libraries with threads, and a process's own variables."""
+
+from __future__ import annotations
+
+import faulthandler
+import functools
+import gc
+import logging
+import os
+from collections import UserDict
+
+import grpc.aio
+import zmq.asyncio
+
+from infctl.adapters import peer_user
+from infctl_daemon.engine.sim import process as engine_process
+from infctl_daemon.proc import drivers, procfs
+from infctl_daemon.runtime import crash, log
+from tests.simulation.system import kernel, kv_events, processes, rpc
+
+
+def _per_process(name: str, make_default) -> property:
+    def read(_):
+        return kernel.current.process.globals.setdefault(name, make_default())
+
+    def write(_, value):
+        kernel.current.process.globals[name] = value
+
+    return property(read, write)
+
+
+class _LogFields(UserDict):
+    data = _per_process("log fields", dict)
+
+
+def _crash_at(name: str, point=crash.point) -> None:
+    crash._CRASH_AT = os.environ.get("INFCTL_CRASH_AT", "")
+    point(name)
+
+
+def _do_nothing(*_, **__) -> None:
+    pass
+
+
+# A daemon reads these several times a second while an engine loads.
+_PROC_CACHES = {read: functools.cache(read) for read in (procfs.snapshot, procfs.stat, procfs.title)}
+
+REPLACEMENTS = {
+    engine_process.fork_child: processes.fork_child,
+    peer_user.is_from_owner: lambda transport: True,
+    drivers.find_systemd_problem: lambda: "the simulation has none",
+    crash.point: _crash_at,
+    grpc.aio.insecure_channel: rpc.Channel,
+    **_PROC_CACHES,
+    **dict.fromkeys((gc.collect, gc.freeze, gc.set_threshold, faulthandler.enable), _do_nothing),
+}
+
+
+def install() -> None:
+    zmq.Context = zmq.asyncio.Context = kv_events.Context
+    kernel.on_change.append(lambda _: [cache.cache_clear() for cache in _PROC_CACHES.values()])
+    log._Threshold.level = _per_process("log level", lambda: logging.INFO)
+    log._global_fields = _LogFields()
+    logging.RootLogger.handlers = _per_process("log handlers", list)
+    logging.RootLogger.setLevel = _do_nothing
+    logging.getLogger("sim").setLevel(logging.INFO)
