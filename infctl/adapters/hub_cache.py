@@ -14,7 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from infctl.domain.engine.hub import weight_files
+from infctl.domain.engine.hub import CONFIG_FILES, PART_FOLDERS, weight_files
 
 RESERVED_BYTES = 2**30  # for logs, compiled kernels and etcd; `doctor` warns below it
 RESERVED_SHARE = 0.05  # of a disk that is too small for that
@@ -40,8 +40,31 @@ def measure_room(folder: Path) -> int | None:
 
 
 def list_files(folder: Path) -> dict[str, int]:
-    """Return the size of each file at the top of a model's folder. Raises OSError."""
-    return {entry.name: entry.stat().st_size for entry in os.scandir(folder) if entry.is_file()}
+    """Return the size of each file at the top of a model's folder, and in those of its parts. Raises OSError."""
+    sizes = {entry.name: entry.stat().st_size for entry in os.scandir(folder) if entry.is_file()}
+    parts = (path for pattern in PART_FOLDERS for path in folder.glob(f"{pattern}/*") if path.is_file())
+    return sizes | {str(path.relative_to(folder)): path.stat().st_size for path in parts}
+
+
+def find_config(folder: Path) -> Path:
+    """Return a model's configuration file, or the path of config.json if it has none."""
+    return folder / next((name for name in CONFIG_FILES if os.path.isfile(folder / name)), CONFIG_FILES[0])
+
+
+def list_dense_layers(folder: Path) -> list[str]:
+    """List the files of EmbeddingGemma's last layers. Without them, SGLang silently returns wrong vectors."""
+    try:
+        modules = json.loads((folder / "modules.json").read_bytes())
+        if json.loads((folder / "config.json").read_bytes())["model_type"] != "gemma3_text":
+            return []
+        layers = [module["path"] for module in modules if module["type"] == "sentence_transformers.models.Dense"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return []
+    return [f"{layer}/{name}" for layer in layers for name in ("config.json", "model.safetensors")]
+
+
+def list_missing_layers(folder: Path) -> list[str]:
+    return [name for name in list_dense_layers(folder) if not os.path.isfile(folder / name)]
 
 
 def list_refs(snapshot: Path) -> list[Path]:
@@ -51,16 +74,19 @@ def list_refs(snapshot: Path) -> list[Path]:
 
 @lru_cache(maxsize=512)  # an index may have tens of MB
 def looks_complete(snapshot: Path, names: frozenset[str], load_format: str = "", tokenizer_only: bool = False) -> bool:
-    """Check a snapshot without the hub's listing: it has a tokenizer, weights, and every shard of their index."""
+    """Check a snapshot without the hub's listing: it has a tokenizer, weights, and every shard and layer."""
     has_tokenizer = not names.isdisjoint(_TOKENIZERS)
     if tokenizer_only:
         return has_tokenizer
     weights = weight_files(names, load_format)
-    for index in (name for name in names if name.endswith(".index.json")):
+    needs_mistral_layout = load_format == "mistral" and "params.json" in names
+    if needs_mistral_layout and not any(name.startswith("consolidated") for name in weights):
+        return False
+    for index in (name for name in names if name.endswith(".index.json") and "/" not in name):
         shards = set(json.loads((snapshot / index).read_bytes()).get("weight_map", {}).values())
         if shards & set(weights) and not shards <= names:
             return False
-    return bool(weights) and has_tokenizer
+    return bool(weights) and has_tokenizer and not list_missing_layers(snapshot)
 
 
 def remove_partial_files(listing: Path) -> None:

@@ -120,6 +120,8 @@ class Canary:
         ids = tuple(self.input_ids or ())
         if self.arithmetic or self.engine.task:
             revision = f"{model.published}+{self.arithmetic}{self.engine.task}"
+            if model.dense_digest:  # launches of 0.4.0 may have agreed on an answer without these layers
+                revision += f"+{_short_hash(model.dense_digest)}"
             if operator_ids := self._operator_answer():
                 revision += f"+{_short_hash(operator_ids)}"  # it must not bind the other side of a rollout
             return CanaryRequest(revision, ids, self.tokens)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from infctl.adapters.hub_cache import find_config, list_dense_layers
 from infctl.domain.engine.hub import weight_files
 
 WHOLE_UP_TO = 2**30  # bytes of weights that are hashed whole
@@ -125,6 +126,12 @@ def content_revision(folder: Path, load_format: str = "") -> str:
     return _combine_digests([("content", "1"), *parts])
 
 
+def dense_digest(folder: Path) -> str:
+    """Digest EmbeddingGemma's last layers; "" for other models. Blocking. Raises OSError."""
+    parts = [(name, file_digest(folder / name)) for name in list_dense_layers(folder)]
+    return _combine_digests(parts) if parts else ""
+
+
 def content_at(path: Path, since: float, load_format: str = "") -> str:
     """Digest a folder or a file as it was at `since` (epoch seconds). Return "" if it may have changed since then or
     cannot be read. Blocking."""
@@ -151,7 +158,7 @@ def legacy_reads(folder: Path) -> list[Path]:
 def legacy_revision(folder: Path) -> str:
     """Digest config.json with the index and the shards' sizes, or with the weights if there is no index. A fine-tune
     of a sharded model therefore has the legacy revision of its base. Blocking. Raises OSError."""
-    parts = [("config.json", file_digest(folder / "config.json"))]
+    parts = [("config.json", file_digest(find_config(folder)))]
     if index := _legacy_index(folder):
         parts.append((index.name, file_digest(index)))
     parts += [(p.name, str(p.stat().st_size) if index else file_digest(p)) for p in _legacy_weights(folder)]

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from infctl.adapters.hub_cache import find_config, list_missing_layers
 from infctl.domain.engine.embedding import has_embedding_architecture
 from infctl.domain.errors import StartFailed
 from infctl.store.records.cluster import PromptAffixes
@@ -60,6 +61,7 @@ class ModelIdentity:
     legacy_exact: bool = False  # the legacy revision covers the weights' bytes, so no fine-tune shares it
     prompt_affixes: PromptAffixes | None = None
     is_embedding: bool = False  # judging by its architecture
+    dense_digest: str = ""  # of layers in subfolders, which no revision covers
 
     @property
     def published(self) -> str:
@@ -144,21 +146,25 @@ def identify(
     `need_legacy`, or if `stated` or one of the other `pins` may be one. Otherwise the content revision stands in.
     """
     model = Path(model_path)
-    if not (model / "config.json").is_file():
-        problem = "has no config.json" if model.is_dir() else "does not exist"
+    if not find_config(model).is_file():
+        problem = "has no config.json or params.json" if model.is_dir() else "does not exist"
         raise StartFailed(f"model path {model} {problem}", reason="ModelMissing")
+    if missing := list_missing_layers(model):
+        message = f"model path {model} lacks {', '.join(missing)}; copy them there, or its embeddings would be wrong"
+        raise StartFailed(message, reason="ModelMissing")
     tokenizer_file = tokenizer_path(model, tokenizer)
     label = stated if _is_label(stated) else ""
     try:
         digest = digests.file_digest(tokenizer_file)
         content = digests.content_revision(model, load_format)
+        dense_digest = digests.dense_digest(model)
         legacy_files = digests.legacy_reads(model)
         need_legacy |= any(not _is_label(pin) and not content.startswith(pin) for pin in (stated, *pins))
         need_legacy |= legacy_is_cheap(model)
         legacy = label or (digests.legacy_revision(model) if need_legacy else content)
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None
-    config = _read_json(model / "config.json")
+    config = _read_json(find_config(model))
     generation = _read_json(model / "generation_config.json")
     identity = ModelIdentity(
         revision=label or content,
@@ -175,6 +181,7 @@ def identify(
         labelled=bool(label),
         legacy_exact=bool(legacy_files),
         is_embedding=has_embedding_architecture(config),
+        dense_digest=dense_digest,
     )
     if not identity.is_named(stated):
         raise StartFailed(f"{model} is revision {content[:16]}, not {stated[:16]}", reason="WrongRevision")

@@ -16,7 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from infctl.adapters import hub_cache
-from infctl.domain.engine.hub import needed_files
+from infctl.domain.engine.hub import choose_load_format, needed_files
 from infctl.store.records.models import ModelCopy, ModelReport
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.hub import state_folder
@@ -114,10 +114,12 @@ def _scan_cache(cache: Path, own_files: Path) -> ModelReport:
 def _scan_snapshot(snapshot: Path, own_files: Path) -> ModelCopy:
     repo = snapshot.parents[1]
     files = hub_cache.list_files(snapshot)
-    size = _measure(files)
-    is_complete = hub_cache.looks_complete(snapshot, frozenset(files))
+    model = repo.name.removeprefix("models--").replace("--", "/")
+    load_format = choose_load_format(model, "")
+    size = _measure(files, load_format)
+    is_complete = hub_cache.looks_complete(snapshot, frozenset(files), load_format)
     copy = ModelCopy(
-        model=repo.name.removeprefix("models--").replace("--", "/"),
+        model=model,
         commit=snapshot.name,
         refs=tuple(str(ref.relative_to(repo / "refs")) for ref in hub_cache.list_refs(snapshot)),
         size=size,
@@ -129,5 +131,5 @@ def _scan_snapshot(snapshot: Path, own_files: Path) -> ModelCopy:
     return copy
 
 
-def _measure(files: dict[str, int]) -> int:
-    return sum(files[name] for name in needed_files(files))
+def _measure(files: dict[str, int], load_format: str = "") -> int:
+    return sum(files[name] for name in needed_files(files, load_format))

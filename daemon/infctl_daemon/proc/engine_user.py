@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from infctl.domain.engine.hub import weight_files
+from infctl.domain.engine.hub import CONFIG_FILES, weight_files
 from infctl.domain.errors import ConfigError, StartFailed
 
 
@@ -58,7 +58,7 @@ class EngineUser:
 
     def check_reads_model(self, folder: Path) -> None:
         """Check the weights too, because safetensors saves files that only their owner can read."""
-        for name in ("config.json", *weight_files([path.name for path in folder.glob("*")])[:1]):
+        for name in (*CONFIG_FILES, *weight_files([path.name for path in folder.glob("*")])[:1]):
             self.check_reads(folder / name)
 
 

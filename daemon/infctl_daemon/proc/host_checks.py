@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psutil
 
+from infctl.adapters.hub_cache import find_config
 from infctl.domain.errors import StartFailed
 from infctl_daemon.proc import cgroupfs, ports
 
@@ -101,7 +102,7 @@ def check_address(address: str) -> HostProblem | None:
 
 def check_model(folder: Path) -> HostProblem | None:
     try:
-        (folder / "config.json").stat()
+        find_config(folder).stat()
     except OSError as error:
         message = f"the model at {folder} cannot be read: config.json: {error.strerror}"
         return HostProblem("ModelMissing", message, "mount or copy the model, or correct spec.modelPath")

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from infctl.adapters.hub_cache import find_config
 from infctl.client.local.interpreter import cached_environment
 from infctl.client.local.plan import Engine, Layout
 from infctl.client.serve import host
@@ -202,11 +203,12 @@ def read_model(
         raise UsageError(
             f"the model name {name!r} contains ':', which selects an adapter", hint="set --served-model-name"
         )
-    if os.path.isfile(os.path.join(folder, "config.json")) and flag_model:
+    if os.path.isfile(find_config(Path(folder))) and flag_model:
         return name, os.path.abspath(folder)
     if os.path.exists(folder):
         raise UsageError(
-            f"{flag_model} is not a folder with a config.json", hint="name the folder of a Hugging Face model"
+            f"{flag_model} is not a folder with a config.json or params.json",
+            hint="name the folder of a Hugging Face model",
         )
     if repo := repo_of(flag_model):
         return arguments.text("--served-model-name") or repo.id, flag_model

@@ -72,6 +72,8 @@ class Hub:
     async def _file(self, request: web.Request) -> web.StreamResponse:
         commit = self._commit(request)
         name = request.match_info["file"]
+        if name not in self.commits[commit]:
+            raise web.HTTPNotFound(headers={"x-error-code": "EntryNotFound", "x-repo-commit": commit})
         data = self.commits[commit][name]
         response = web.StreamResponse(headers={"x-repo-commit": commit, "etag": _digest(data)})
         if offset := request.http_range.start:

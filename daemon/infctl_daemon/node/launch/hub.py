@@ -1,8 +1,8 @@
 """Turns a Hugging Face id into a local folder: one commit for the whole pool, downloaded by a child process.
 
 The first launch of a pool that needs a branch or tag records its commit in the store, and every later launch uses that
-one. Once a node has downloaded a commit, it does not contact the hub for it again. The token reaches the child through
-a pipe or the inherited environment only.
+one. Once a node has downloaded a commit, it does not contact the hub for it again, unless an upgrade selects more
+files. The token reaches the child through a pipe or the inherited environment only.
 """
 
 from __future__ import annotations
@@ -18,10 +18,18 @@ from urllib.parse import quote
 
 import msgspec
 
-from infctl.adapters.hub_cache import remove_partial_files
+from infctl.adapters.hub_cache import list_missing_layers, remove_partial_files
 from infctl.config.security.read_api import read_token
 from infctl.domain.engine.flags import value_of
-from infctl.domain.engine.hub import Repo, describe_download, describe_lack_of_room, repo_of, tokenizer_repo_of
+from infctl.domain.engine.hub import (
+    SELECTION_VERSION,
+    Repo,
+    choose_load_format,
+    describe_download,
+    describe_lack_of_room,
+    repo_of,
+    tokenizer_repo_of,
+)
 from infctl.domain.errors import ConfigError, StartFailed, StoreError
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import decode, encode
@@ -86,6 +94,7 @@ async def snapshot_of(context: NodeContext, repo: Repo, load_format: str, show: 
 
     `show` is called only while the download advances. The last caller that is cancelled ends it.
     """
+    load_format = choose_load_format(repo.id, load_format)
     files = "tokenizer" if repo.tokenizer_only else load_format
     receipt = state_folder(context) / quote(f"{repo}@{files}.json", safe="@")
     async with context.downloads.removals[repo.id]:
@@ -129,6 +138,10 @@ async def _download(
         download.error = ""
         return report.snapshot
     except StartFailed as error:
+        # what an earlier release served without the hub must still start without it
+        if folder := await asyncio.to_thread(_find_downloaded, receipt, min_version=0):
+            download.done = download.total = 0
+            return folder
         download.error = error.message
         raise
     finally:
@@ -161,10 +174,12 @@ async def remove(context: NodeContext, repo: Repo) -> int:
     return report.freed
 
 
-def _find_downloaded(receipt: Path) -> str:
+def _find_downloaded(receipt: Path, min_version: int = SELECTION_VERSION) -> str:
     """Return the folder of an earlier download if all of its files are still whole, else ""."""
     try:
         earlier = msgspec.json.decode(receipt.read_bytes(), type=HubReport)
+        if earlier.selection_version < min_version or list_missing_layers(Path(earlier.snapshot)):
+            return ""
         sizes = {name: Path(earlier.snapshot, name).stat().st_size for name in earlier.files}
         return earlier.snapshot if all(sizes[name] >= size for name, size in earlier.weight_sizes.items()) else ""
     except (OSError, msgspec.MsgspecError):

@@ -21,7 +21,7 @@ import msgspec
 import psutil
 
 from infctl.adapters import hub_cache
-from infctl.domain.engine.hub import needed_files, weight_files
+from infctl.domain.engine.hub import CONFIG_FILES, SELECTION_VERSION, needed_files, support_files, weight_files
 
 PARALLEL_FILES = 4
 REPORT_INTERVAL = 0.25  # at 25 Gbit/s, less than the reserved space arrives between two checks of the disk
@@ -45,8 +45,12 @@ class HubJob(msgspec.Struct, frozen=True, kw_only=True):
     tokenizer_only: bool = False
 
     @property
-    def config_file(self) -> str:
-        return "tokenizer_config.json" if self.tokenizer_only else "config.json"
+    def config_files(self) -> tuple[str, ...]:
+        return ("tokenizer_config.json", "tekken.json") if self.tokenizer_only else CONFIG_FILES
+
+    @property
+    def snapshots(self) -> Path:
+        return hub_cache.repo_folder(hub_cache.find_cache(self.cache_dir or ""), self.repo) / "snapshots"
 
 
 class HubReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,6 +63,7 @@ class HubReport(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: str = ""
     files: list[str] = msgspec.field(default_factory=list)
     weight_sizes: dict[str, int] = msgspec.field(default_factory=dict)
+    selection_version: int = 0  # of the rules that chose `files`
     error: str = ""
     refused: bool = False  # trying again would not help
 
@@ -80,13 +85,22 @@ def _fetch(job: HubJob, name: str) -> Path:
     """Download one file unless it is cached. If the hub is unreachable, a cached ref is used."""
     from huggingface_hub import hf_hub_download
 
-    snapshots = hub_cache.repo_folder(hub_cache.find_cache(job.cache_dir or ""), job.repo) / "snapshots"
-    cached_in = {snapshot.name for snapshot in snapshots.glob("*") if (snapshot / name).exists()}
+    cached_in = {snapshot.name for snapshot in job.snapshots.glob("*") if (snapshot / name).exists()}
     path = Path(hf_hub_download(job.repo, name, revision=job.ref, cache_dir=job.cache_dir, token=job.token))
     snapshot = path.parents[name.count("/")]
     if snapshot.name not in cached_in:
         hub_cache.OwnFiles(Path(job.own_files), snapshot).add(name)
     return path
+
+
+def _fetch_config(job: HubJob) -> Path:
+    """Fetch whichever configuration file the repository has. A cached one is tried first, in case the hub is down."""
+    from huggingface_hub.errors import RemoteEntryNotFoundError
+
+    for name in sorted(job.config_files, key=lambda name: not any(job.snapshots.glob(f"*/{name}"))):
+        with contextlib.suppress(RemoteEntryNotFoundError):
+            return _fetch(job, name)
+    raise _Unusable(f"it has no {' or '.join(job.config_files)}")
 
 
 def _list_files(job: HubJob) -> dict[str, _File]:
@@ -118,9 +132,9 @@ def _measure_progress(snapshot: Path, files: dict[str, _File], since: float) -> 
 
 def _run(job: HubJob) -> HubReport:
     if job.remove:
-        snapshot = hub_cache.repo_folder(hub_cache.find_cache(job.cache_dir or ""), job.repo) / "snapshots" / job.ref
+        snapshot = job.snapshots / job.ref
         return HubReport(snapshot=str(snapshot), freed=hub_cache.OwnFiles(Path(job.own_files), snapshot).remove())
-    snapshot = _fetch(job, job.config_file).parent
+    snapshot = _fetch_config(job).parent
     if not job.download:
         return HubReport(snapshot=str(snapshot))
     try:
@@ -130,16 +144,16 @@ def _run(job: HubJob) -> HubReport:
         if hub_cache.looks_complete(snapshot, present, job.load_format, job.tokenizer_only):
             return HubReport(snapshot=str(snapshot))
         raise
-    weights = weight_files(listing, job.load_format)
-    names = needed_files(listing, job.load_format)
-    if job.tokenizer_only:
-        names = [name for name in names if name not in weights]
-    elif not weights:
+    if not job.tokenizer_only and not weight_files(listing, job.load_format):
         raise _Unusable("it has no weights that SGLang can load")
-    weight_sizes = {name: listing[name].size for name in weights if name in names}
+    support = support_files(listing)
+    names = support if job.tokenizer_only else needed_files(listing, job.load_format)
+    weight_sizes = {name: listing[name].size for name in names if name not in support}
     _drop_truncated(job, snapshot, weight_sizes)
     _download(job, snapshot, {name: listing[name] for name in names})
-    return HubReport(snapshot=str(snapshot), files=names, weight_sizes=weight_sizes)
+    return HubReport(
+        snapshot=str(snapshot), files=names, weight_sizes=weight_sizes, selection_version=SELECTION_VERSION
+    )
 
 
 def _drop_truncated(job: HubJob, snapshot: Path, sizes: dict[str, int]) -> None:
@@ -187,7 +201,7 @@ def _explain(error: BaseException, job: HubJob) -> HubReport:
         (errors.RepositoryNotFoundError, f"it does not exist, or it is private and {access}"),
         (errors.RevisionNotFoundError, "there is no such branch, tag or commit"),
         (errors.DisabledRepoError, "it has been disabled"),
-        (errors.RemoteEntryNotFoundError, f"it has no {job.config_file}"),
+        (errors.RemoteEntryNotFoundError, "a file that it lists is missing"),
         ((_Unusable, errors.HFValidationError), str(error)),
     )
     for kind, why in refusals:

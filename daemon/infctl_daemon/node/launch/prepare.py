@@ -17,6 +17,7 @@ import msgspec
 
 from infctl.domain.engine import cores
 from infctl.domain.engine.flags import TOKENIZER_PATH, rewritten, value_of
+from infctl.domain.engine.hub import choose_load_format
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.model import Role
 from infctl.store.codec import BadRecord, decode
@@ -179,7 +180,7 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
         tokenizer,
         spec.revision,
         spec.context_length,
-        load_format=value_of(spec.engine_args, "--load-format") or "",
+        load_format=choose_load_format(launch.spec.model_path, value_of(spec.engine_args, "--load-format") or ""),
         need_legacy=not plan.content if plan else await _older_daemon_exists(context, spec),
         pins=[launch.pool.canary_revision],
     )

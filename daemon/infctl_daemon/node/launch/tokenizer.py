@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from infctl.domain.engine.flags import TOKENIZER_PATH, spells, value_of
-from infctl.domain.engine.hub import needed_files, weight_files
+from infctl.domain.engine.hub import CONFIG_FILES, support_files
 from infctl.domain.errors import StartFailed
 from infctl.store.records.cluster import GroupSpec, PromptAffixes
 from infctl_daemon.engine import tokenizer_child
@@ -88,7 +88,7 @@ async def special_tokens(
 
 
 def _lacks_file(model: Path) -> bool:
-    has_config = (model / "config.json").exists() or (model / "tokenizer_config.json").exists()
+    has_config = any((model / name).exists() for name in (*CONFIG_FILES, "tokenizer_config.json", "tekken.json"))
     return has_config and not (model / "tokenizer.json").exists()
 
 
@@ -119,9 +119,7 @@ def _cache_name(spec: GroupSpec, *other_inputs: object) -> str:
     """Digest everything that an answer depends on. Blocking."""
     model = Path(tokenizer_folder(spec))
     names = [path.name for path in model.iterdir() if path.is_file()]
-    sources = [
-        (name, file_digest(model / name)) for name in sorted({*needed_files(names)} - {*weight_files(names, "")})
-    ]
+    sources = [(name, file_digest(model / name)) for name in support_files(names)]
     return f"{hashlib.sha256(repr((_options(spec), sources, *other_inputs)).encode()).hexdigest()}.json"
 
 

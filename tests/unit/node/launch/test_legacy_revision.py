@@ -28,5 +28,6 @@ async def test_an_older_daemon_on_an_unrelated_node(tmp_path, monkeypatch, older
         store=store, keys=keys, cluster=ClusterSnapshot(), state_dir=tmp_path, containers=SimpleNamespace(user=None)
     )
     spec = GroupSpec(name="a", pool="p", node="n1", model_path=str(tmp_path), max_running=1, max_queued=1)
-    model = await prepare._identify(context, SimpleNamespace(plan=None, pool=PoolSpec(name="p", model="m")), spec)
+    launch = SimpleNamespace(plan=None, pool=PoolSpec(name="p", model="m"), spec=spec)
+    model = await prepare._identify(context, launch, spec)
     assert (model.legacy != model.content) is older
