@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import uuid
 from dataclasses import dataclass, field
@@ -66,7 +67,8 @@ class Client:
         while not stop.is_set():
             case = self._rng.choice(cases)
             await self.run_case(case, self._rng.choice(case.modes))
-            await asyncio.sleep(self._rng.uniform(0, 2 * pause_seconds))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), self._rng.uniform(0, 2 * pause_seconds))
 
     async def run_case(self, case: Case, mode: Mode, earlier: Exchange | None = None) -> Exchange:
         body = self._make_body(case, mode, earlier)
@@ -230,7 +232,7 @@ class Client:
         """Reconnect until the stream ends. A takeover may have to wait for etcd, or for its owner's lease."""
         accepted_at: float | None = exchange.start
         while not exchange.is_complete and self._report.now() < exchange.start + WAIT_SECONDS:
-            if accepted_at:
+            if accepted_at is not None:
                 exchange.absences.append(Span(self._report.now()))
             path = f"/v1/streams/{exchange.request_id}"
             if case.path == RESPONSES and exchange.bodies:

@@ -89,7 +89,10 @@ class SoakCluster:
         settings: Settings,
         valkey: Valkey | None,
         hub: Hub,
+        pools: Sequence[str],
     ) -> None:
+        self.pools = [pool for pool in POOLS if pool in pools]
+        self.sleeping_pools = [pool for pool in SLEEPING_POOLS if pool in pools]
         self.hub = hub
         self.settings = settings
         self.valkey = valkey
@@ -154,7 +157,7 @@ class SoakCluster:
 
     async def is_settled(self) -> bool:
         state = await self.read_state()
-        return all(is_settled(state, pool) for pool in POOLS)
+        return all(is_settled(state, pool) for pool in self.pools)
 
     async def add_gateway(self, gateway: str, earlier_starts: int = 0) -> None:
         """Send requests to the gateway once it is ready."""
@@ -223,7 +226,7 @@ def _make_sleeping_pool(name: str, simulated: Profile) -> dict[str, Any]:
     return pool
 
 
-def _make_pools(settings: Settings, layout: Layout) -> list[dict[str, Any]]:
+def make_pools(settings: Settings, layout: Layout) -> list[dict[str, Any]]:
     """Write the models and return the pools. All but the first are always simulated."""
     engine = settings.engine
     write_model(layout.sim_model, context=131_072, vision=True)
@@ -285,7 +288,7 @@ def _write_configs(settings: Settings, folder: Path, valkey: Valkey | None) -> D
 
 
 @contextlib.asynccontextmanager
-async def start_cluster(settings: Settings, report: Report) -> AsyncIterator[SoakCluster]:
+async def start_cluster(settings: Settings, report: Report, pools: list[dict[str, Any]]) -> AsyncIterator[SoakCluster]:
     layout = Layout(report.folder)
     async with contextlib.AsyncExitStack() as stack:
         valkey = None
@@ -305,12 +308,13 @@ async def start_cluster(settings: Settings, report: Report) -> AsyncIterator[Soa
         connector = aiohttp.TCPConnector(force_close=True, limit=0)
         http = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=WAIT_SECONDS))
         stack.push_async_callback(http.close)
-        cluster = SoakCluster(local, await local.start_etcd(), http, settings, valkey, hub)
+        names = [pool["metadata"]["name"] for pool in pools]
+        cluster = SoakCluster(local, await local.start_etcd(), http, settings, valkey, hub, names)
         stack.push_async_callback(cluster.store.close)
-        async for applied in apply_specs(cluster.store, cluster.keys, specs_of(_make_pools(settings, layout))):
+        async for applied in apply_specs(cluster.store, cluster.keys, specs_of(pools)):
             report.log(f"{applied.address} {applied.outcome}")
         await local.revive()
-        await wait_for(cluster.is_settled, "the pools are ready")
+        await wait_for(cluster.is_settled, "the pools are ready", poll_seconds=2)
         for gateway in GATEWAYS:
             await cluster.add_gateway(gateway)
         yield cluster

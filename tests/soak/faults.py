@@ -25,7 +25,7 @@ from tests.soak.timeline import Injection
 ETCD = "etcd"
 VALKEY = "valkey"
 LATE_MODEL_SECONDS = 25.0  # beyond the few tries that a missing model gets
-MOMENT_POLL_SECONDS = 0.1  # to catch a warm-up or a drain, which last about a second
+MOMENT_POLL_SECONDS = 0.25  # to catch a warm-up or a drain, which last about a second
 
 
 def _list_processes(launch: GroupState, title: str = "") -> list[ProcessRecord]:

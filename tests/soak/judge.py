@@ -19,7 +19,7 @@ from tests.soak.cluster import SoakCluster
 from tests.soak.pauses import measure_outage, measure_pause
 from tests.soak.report import Report
 from tests.soak.schedule import Kind
-from tests.soak.settings import GATEWAYS, POOLS
+from tests.soak.settings import GATEWAYS
 from tests.soak.timeline import Exchange, Span
 from tests.soak.verdict import find_allowance
 
@@ -36,7 +36,7 @@ def _is_running(launch: GroupState) -> bool:
     return statuses.isdisjoint((psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE))
 
 
-def _update_spans(spans: list[Span], now: float, *, is_active: bool) -> bool:
+def update_spans(spans: list[Span], now: float, *, is_active: bool) -> bool:
     """Begin or end the last span. Return whether it has just ended."""
     was_active = bool(spans) and spans[-1].end == math.inf
     if is_active and not was_active:
@@ -80,18 +80,23 @@ class Judge:
         while self._pending and self._pending[0].end <= end:
             self._judge(self._pending.popleft())
 
-    async def _sample_pools(self) -> None:
+    async def _list_serving(self) -> list[str]:
+        """Return the launches that are published and running."""
         cluster = self._cluster
         with contextlib.suppress(StoreError, TimeoutError):
             async with asyncio.timeout(POLL_SECONDS):
                 state = await read_prefixes(cluster.store, cluster.keys, ("endpoints",))
             self._published = {e.launch for e in state.endpoints.values() if e.state in ("ready", "suspect")}
         launches = [launch for launch in cluster.list_launches() if launch.launch in self._published]
+        return [launch.launch for launch in launches if _is_running(launch)]
+
+    async def _sample_pools(self) -> None:
+        launches = await self._list_serving()
         now = self._report.now()
-        for pool in POOLS:
-            serving = sum(_is_running(launch) for launch in launches if launch.group.startswith(pool))
-            _update_spans(self._timeline.shortages[pool], now, is_active=serving <= 1)
-            if _update_spans(self._timeline.outages[pool], now, is_active=serving == 0):
+        for pool in self._cluster.pools:
+            serving = sum(launch.startswith(pool) for launch in launches)
+            update_spans(self._timeline.shortages[pool], now, is_active=serving <= 1)
+            if update_spans(self._timeline.outages[pool], now, is_active=serving == 0):
                 self._judge_outage(pool, self._timeline.outages[pool][-1])
 
     def _judge_outage(self, pool: str, outage: Span) -> None:

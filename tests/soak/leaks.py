@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import statistics
 import time
@@ -78,8 +79,9 @@ class LeakCheck:
                             cluster.state_dir(node), cluster.run_dir(node), launch.group
                         )
 
-    def describe_memory(self) -> str:
-        return ", ".join(f"{name} {samples[-1]:.1f} MiB" for name, samples in self._memory.items())
+    def describe_machine(self) -> str:
+        memory = ", ".join(f"{name} {samples[-1]:.1f} MiB" for name, samples in self._memory.items())
+        return f"{memory}; load {os.getloadavg()[0]:.1f}"
 
     def check_logs(self) -> None:
         for name in self._pids:
@@ -92,8 +94,9 @@ class LeakCheck:
     async def check_end(self) -> None:
         """With all clients gone, check the idle cluster. Then delete its pools, and check what remains."""
         self._check_services()
+        self._check_memory()
         await self._expect_none(self._find_work)
-        for pool in (*POOLS, *SLEEPING_POOLS):
+        for pool in self._cluster.pools + self._cluster.sleeping_pools:
             code, output = await self._cluster.run_cli("delete", f"pool/{pool}", "--confirm", pool, "--force")
             if code:
                 self._report.add_problem(f"pool/{pool} was not deleted: {output}")
@@ -110,6 +113,8 @@ class LeakCheck:
         lost_workers = sum("gateway.worker_lost" in line for name in GATEWAYS for line in self._cluster.read_log(name))
         if lost_workers > self._report.faults[Kind.KILL_GATEWAY_WORKER]:
             self._report.add_problem("a gateway's worker exited by itself; search the logs for gateway.worker_lost")
+
+    def _check_memory(self) -> None:
         for name in self._memory:
             memory = measure_growth(self._memory[name])
             message = f"{name} grew by {memory:.1f} MiB"

@@ -8,8 +8,8 @@ from tests.soak.timeline import Action, Exchange, Span, Timeline
 MAX_PAUSE_SECONDS = 10.0  # three times the stall time plus the longest prefill, for a busy machine
 
 
-def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Span]:
-    """Return the times in which a fault kept this request from its next event."""
+def find_outages(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Span]:
+    """Return the times in which this request lacked its gateway, its pool or a store that it needs."""
     gateways = exchange.gateways + (exchange.earlier.gateways if exchange.earlier else [])
     gateway_faults = timeline.find(GATEWAY_FAULTS, exchange, gateways)
     obstacles: list[Span] = [*gateway_faults, *timeline.outages[exchange.pool]]
@@ -18,6 +18,12 @@ def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[
         obstacles += timeline.find(timeline.store_outages, pause)
     if exchange.action in (Action.CANCEL, Action.TOOL_LEDGER) or (is_reconnecting and gateway_faults):
         obstacles += timeline.find(ETCD_OUTAGES, pause)
+    return obstacles
+
+
+def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Span]:
+    """Return the times in which a fault kept this request from its next event."""
+    obstacles = find_outages(exchange, pause, timeline)
     # A request without a token may have caused the stall, so it stays, like one that cannot move.
     if not exchange.can_continue or pause.start < exchange.first_token_at:
         obstacles += [fault for fault in timeline.find([Kind.FREEZE_RANK], pause) if fault.has_hit(exchange.pool)]

@@ -8,10 +8,10 @@ from infctl.domain.errors import StoreError
 from infctl.view.state.rollout import rollout_progress
 from tests.soak.cluster import SoakCluster
 from tests.soak.report import Report
-from tests.soak.settings import PLAIN_POOL, POOLS, WAIT_SECONDS
+from tests.soak.settings import PLAIN_POOL, WAIT_SECONDS
 from tests.support.doctor import wait_until_clean
 
-POLL_SECONDS = 1.0
+POLL_SECONDS = 3.0  # doctor reads the whole cluster
 _LASTING_CAUSE = f"load limit: .*pool/{PLAIN_POOL}"  # its engines would still crash without the limit
 
 Capacity = dict[str, list[list[str]]]  # by pool, the capabilities of each ready group
@@ -19,14 +19,16 @@ Capacity = dict[str, list[list[str]]]  # by pool, the capabilities of each ready
 
 async def read_capacity(cluster: SoakCluster) -> Capacity:
     ready = [endpoint for endpoint in (await cluster.read_state()).endpoints.values() if endpoint.state == "ready"]
-    return {pool: [sorted(endpoint.capabilities) for endpoint in ready if endpoint.pool == pool] for pool in POOLS}
+    return {
+        pool: [sorted(endpoint.capabilities) for endpoint in ready if endpoint.pool == pool] for pool in cluster.pools
+    }
 
 
 async def _find_damage(cluster: SoakCluster, expected: Capacity) -> list[str]:
     state = await cluster.read_state()
     capacity = await read_capacity(cluster)
     damage = [f"group/{group} is held" for group in state.holds]
-    for pool in POOLS:
+    for pool in cluster.pools:
         progress = rollout_progress(state, pool)
         if not progress.over or progress.failed:
             damage.append(f"pool/{pool} is {progress.text}")

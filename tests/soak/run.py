@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import itertools
 import math
-import os
 import random
 import signal
 import sys
@@ -16,9 +15,9 @@ import traceback
 from dataclasses import dataclass
 from pathlib import Path
 
-from infctl.client.local.plan import Engine
+from infctl.client.local.plan import Engine, Layout
 from tests.soak.client import Client, ClientContext
-from tests.soak.cluster import SoakCluster, start_cluster, wait_for
+from tests.soak.cluster import SoakCluster, make_pools, start_cluster, wait_for
 from tests.soak.faults import Injector
 from tests.soak.harmful_requests import OVERLOAD_CLIENTS
 from tests.soak.judge import Judge
@@ -34,7 +33,6 @@ from tests.soak.verdict import compute_limit, find_excesses
 from tests.soak.workload import Case, Mode, make_cases, make_full_size_cases, make_plain_cases
 from tests.support.processes import preload
 
-FULL_SIZE_PAUSE_SECONDS = 8.0  # each of these prompts costs as much CPU as dozens of the others
 PLAIN_REFERENCE_CLIENTS = 8  # too few to crash an engine
 BACKOFF_SECONDS = 330.0  # the longest wait of a failed group, with its jitter
 SAMPLES_PER_LINE = 15
@@ -51,6 +49,8 @@ class Pace:
     token_seconds: float  # the most for a token on a busy machine
     max_pause_seconds: float
     launch_seconds: float  # the most from a crash to the next ready launch
+    full_size_pause_seconds: float = 8.0  # each of these prompts costs as much CPU as dozens of the others
+    wake_up_pause_seconds: float = 10.0  # each of these requests starts an engine
 
 
 PACES = {
@@ -75,21 +75,42 @@ PACES = {
 }
 
 
-async def run_soak(folder: Path, settings: Settings) -> list[str]:
-    """Return the problems. Logs stay in `folder`."""
-    report = Report(folder, Timeline(has_valkey=settings.store is not RequestStore.ETCD))
-    schedule = make_schedule(settings, PACES[settings.engine].round_seconds)
-    report.log(f"{settings.command}; logs are in {folder}")
+class Soak:
+    """What a run is made of. The simulation changes these parts, and shares the rest."""
+
+    injector = Injector
+    judge = Judge
+    leak_check = LeakCheck
+    is_exhaustive = True  # every kind of request must succeed among the faults, and a stream must migrate
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.command = settings.command
+        self.pace = PACES[settings.engine]
+        self.schedule = make_schedule(settings, self.pace.round_seconds)
+        self.kinds = list_kinds(settings)
+        self.cases = make_cases(settings.seed, settings.engine)
+        self.plain_cases = make_plain_cases(OVERLOAD_CLIENTS)
+        self.full_size_cases = make_full_size_cases(settings.seed) if settings.engine is Engine.SIM else []
+
+    def make_pools(self, layout: Layout) -> list[dict]:
+        return make_pools(self.settings, layout)
+
+
+async def run_soak(folder: Path, soak: Soak) -> Report:
+    """Logs stay in `folder`."""
+    report = Report(folder, Timeline(has_valkey=soak.settings.store is not RequestStore.ETCD))
+    report.log(f"{soak.command}; logs are in {folder}")
     try:
-        async with start_cluster(settings, report) as cluster:
-            await _run_phases(cluster, report, schedule)
+        async with start_cluster(soak.settings, report, soak.make_pools(Layout(folder))) as cluster:
+            await _run_phases(cluster, report, soak)
     except Exception:
         report.add_problem(f"the soak stopped early: {traceback.format_exc()}")
     _summarise(report)
     if report.problems:
-        report.log("\n".join(["schedule:", *map(str, schedule), "first problems:", *report.problems[:20]]))
-    report.log(f"{'FAILED' if report.problems else 'PASSED'}: {settings.command}; logs are in {folder}")
-    return report.problems
+        report.log("\n".join(["schedule:", *map(str, soak.schedule), "first problems:", *report.problems[:20]]))
+    report.log(f"{'FAILED' if report.problems else 'PASSED'}: {soak.command}; logs are in {folder}")
+    return report
 
 
 def _summarise(report: Report) -> None:
@@ -104,20 +125,18 @@ def _summarise(report: Report) -> None:
         report.add_problem(f"too many errors: {allowance.name}")
 
 
-def _make_judge(cluster: SoakCluster, report: Report, pace: Pace) -> Judge:
-    max_outages = dict.fromkeys(POOLS, pace.launch_seconds)
+def _make_judge(cluster: SoakCluster, report: Report, soak: Soak) -> Judge:
+    max_outages = dict.fromkeys(POOLS, soak.pace.launch_seconds)
     max_outages[PLAIN_POOL] += BACKOFF_SECONDS
-    return Judge(cluster, report, pace.max_pause_seconds, max_outages)
+    return soak.judge(cluster, report, soak.pace.max_pause_seconds, max_outages)
 
 
-async def _run_phases(cluster: SoakCluster, report: Report, schedule: list[Fault]) -> None:
+async def _run_phases(cluster: SoakCluster, report: Report, soak: Soak) -> None:
     settings = cluster.settings
-    pace = PACES[settings.engine]
-    context = ClientContext(cluster, report, _make_judge(cluster, report, pace), pace.token_seconds)
+    pace = soak.pace
+    context = ClientContext(cluster, report, _make_judge(cluster, report, soak), pace.token_seconds)
     capacity = await read_capacity(cluster)
-    cases = make_cases(settings.seed, settings.engine)
-    plain_cases = make_plain_cases(OVERLOAD_CLIENTS)
-    full_size_cases = make_full_size_cases(settings.seed) if settings.engine is Engine.SIM else []
+    cases, plain_cases, full_size_cases = soak.cases, soak.plain_cases, soak.full_size_cases
     await _record_references(context, cases + full_size_cases, plain_cases)
     if report.problems:
         return
@@ -132,7 +151,7 @@ async def _run_phases(cluster: SoakCluster, report: Report, schedule: list[Fault
     async def has_used_every_api() -> bool:
         return bool(report.problems) or all(report.successes[name] for name in required)
 
-    leaks = LeakCheck(cluster, report)
+    leaks = soak.leak_check(cluster, report)
     stop = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
         judging = tasks.create_task(context.judge.run())
@@ -141,20 +160,22 @@ async def _run_phases(cluster: SoakCluster, report: Report, schedule: list[Fault
             Client(context, number, retries=number % 2 == 0).run(cases, pace.pause_seconds, stop)
             for number in range(pace.clients)
         ]
-        runs.append(Client(context, len(runs), retries=True).run(plain_cases, pace.pause_seconds, stop))
+        if plain_cases:
+            runs.append(Client(context, len(runs), retries=True).run(plain_cases, pace.pause_seconds, stop))
         if full_size_cases:
-            runs.append(Client(context, len(runs)).run(full_size_cases, FULL_SIZE_PAUSE_SECONDS, stop))
-        runs.append(ask_in_turn(cluster, report, stop))
+            runs.append(Client(context, len(runs)).run(full_size_cases, pace.full_size_pause_seconds, stop))
+        runs.append(ask_in_turn(cluster, report, pace.wake_up_pause_seconds, stop))
         clients = [tasks.create_task(run) for run in runs]
-        await _inject_faults(Injector(context, pace.drain_seconds), report, schedule, list_kinds(settings))
+        await _inject_faults(soak.injector(context, pace.drain_seconds), report, soak.schedule, soak.kinds)
         await asyncio.sleep(settings.duration - report.now())
         await check_recovery(cluster, report, capacity)
-        await wait_for(has_used_every_api, f"a success of each of {sorted(required)}")
+        if soak.is_exhaustive:
+            await wait_for(has_used_every_api, f"a success of each of {sorted(required)}")
         stop.set()
         await asyncio.wait(clients)
         judging.cancel()
     context.judge.judge_until(math.inf)
-    if not report.migrated_streams:
+    if soak.is_exhaustive and not report.migrated_streams:
         report.add_problem("no stream migrated")
     await leaks.check_end()
 
@@ -197,8 +218,7 @@ async def _monitor(leaks: LeakCheck, report: Report, stop: asyncio.Event) -> Non
             return
         if number % SAMPLES_PER_LINE == 0:
             leaks.check_logs()
-            machine = f"{leaks.describe_memory()}; load {os.getloadavg()[0]:.1f}"
-            report.log(f"{len(report.problems)} problems; {dict(report.outcomes)}; {machine}")
+            report.log(f"{len(report.problems)} problems; {dict(report.outcomes)}; {leaks.describe_machine()}")
         await asyncio.sleep(SAMPLE_SECONDS)
 
 
@@ -223,10 +243,9 @@ def main() -> int:
 
     async def run_until_terminated() -> list[str]:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-        return await run_soak(
-            folder,
-            Settings(args.seed, args.duration, args.engine, args.store, args.workers, args.timers, tuple(args.without)),
-        )
+        without = tuple(args.without)
+        settings = Settings(args.seed, args.duration, args.engine, args.store, args.workers, args.timers, without)
+        return (await run_soak(folder, Soak(settings))).problems
 
     try:
         return 1 if asyncio.run(run_until_terminated()) else 0

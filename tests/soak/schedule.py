@@ -48,15 +48,22 @@ class Kind(StrEnum):
     OVERLOAD = "overload"
     SLOW_DOWNLOAD = "slow-download"
     FULL_DISK = "full-disk"
+    CUT_ENGINE = "cut-engine"  # from the gateways
+    CUT_DAEMON = "cut-daemon"  # from other hosts
+    CUT_NODE = "cut-node"
+    CUT_GATEWAY = "cut-gateway"  # from everything, its clients too
+    CUT_ETCD = "cut-etcd"  # from one gateway
+    SET_CLOCK = "set-clock"
 
 
-ETCD_OUTAGES = (Kind.KILL_ETCD, Kind.FREEZE_ETCD)
+ONLY_SIMULATED = (Kind.CUT_ENGINE, Kind.CUT_DAEMON, Kind.CUT_NODE, Kind.CUT_GATEWAY, Kind.CUT_ETCD, Kind.SET_CLOCK)
+ETCD_OUTAGES = (Kind.KILL_ETCD, Kind.FREEZE_ETCD, Kind.CUT_ETCD)
 VALKEY_LOSSES = (Kind.KILL_VALKEY, Kind.KILL_SHARD)  # it comes back empty
 VALKEY_OUTAGES = (*VALKEY_LOSSES, Kind.FREEZE_VALKEY)
 GATEWAY_KILLS = (Kind.KILL_GATEWAY, Kind.KILL_GATEWAY_WORKER)
-GATEWAY_FAULTS = (*GATEWAY_KILLS, Kind.FREEZE_GATEWAY)
+GATEWAY_FAULTS = (*GATEWAY_KILLS, Kind.FREEZE_GATEWAY, Kind.CUT_GATEWAY)
 DAEMON_KILLS = (Kind.KILL_DAEMON, Kind.KILL_NODE, Kind.KILL_NODES, Kind.KILL_IN_DRAIN)
-DAEMON_FAULTS = (*DAEMON_KILLS, Kind.FREEZE_DAEMON)
+DAEMON_FAULTS = (*DAEMON_KILLS, Kind.FREEZE_DAEMON, Kind.CUT_DAEMON, Kind.CUT_NODE)
 # The share of a round within which a fault starts. Those that take long start early.
 _LATEST_START = {Kind.ROLLOUT: 0.1, Kind.LATE_MODEL: 0.5, Kind.POISON: 0.5, Kind.OVERLOAD: 0.5, Kind.SLOW_DOWNLOAD: 0.5}
 
@@ -79,7 +86,7 @@ class Fault:
 
 def list_kinds(settings: Settings) -> list[Kind]:
     """Return the faults that have a target in such a cluster."""
-    missing = set(settings.without)
+    missing = {*settings.without, *ONLY_SIMULATED}
     if settings.store is RequestStore.ETCD:
         missing.update(VALKEY_OUTAGES)
     if settings.store is RequestStore.VALKEY:

@@ -9,17 +9,16 @@ import itertools
 from tests.soak.cluster import API_KEYS, SoakCluster
 from tests.soak.report import Report
 from tests.soak.schedule import DAEMON_FAULTS, Kind
-from tests.soak.settings import GATEWAYS, NODES, SLEEPING_POOLS
+from tests.soak.settings import GATEWAYS, NODES
 from tests.soak.timeline import Span
 
-PAUSE_SECONDS = 10.0  # each request starts an engine
 TOKENS = 20
 WAKE_UP = "wake-up"
 
 
-async def ask_in_turn(cluster: SoakCluster, report: Report, stop: asyncio.Event) -> None:
+async def ask_in_turn(cluster: SoakCluster, report: Report, pause_seconds: float, stop: asyncio.Event) -> None:
     url = f"{cluster.urls[GATEWAYS[0]]}/v1/completions"
-    for pool in itertools.cycle(SLEEPING_POOLS):
+    for pool in itertools.cycle(cluster.sleeping_pools):
         span = Span(report.now())
         body = {"model": pool, "prompt": "Once", "max_tokens": TOKENS, "ignore_eos": True, "temperature": 0}
         async with cluster.http.post(url, json=body, headers={"authorization": f"Bearer {API_KEYS[-1]}"}) as response:
@@ -34,5 +33,5 @@ async def ask_in_turn(cluster: SoakCluster, report: Report, stop: asyncio.Event)
         else:
             report.add_problem(f"pool/{pool}, asked at {span.start:.1f}: {answer}")
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stop.wait(), PAUSE_SECONDS)
+            await asyncio.wait_for(stop.wait(), pause_seconds)
             return

@@ -73,6 +73,7 @@ class MemoryStore:
         self._closed = False
         self._current: dict[str, KeyValue] = {}
         self._versions: dict[str, list[tuple[int, KeyValue | None]]] = {}
+        self._sorted_keys: list[str] = []  # all that were ever written
         self._leases: dict[int, _Lease] = {}
         self._next_lease = 1
         self._watches: set[MemoryWatch] = set()
@@ -234,11 +235,17 @@ class MemoryStore:
         lease.timer = loop.call_at(lease.ends_at, self.expire, lease_id)
 
     def under(self, prefix: str) -> Iterable[KeyValue]:
-        return (self._current[key] for key in sorted([key for key in self._current if key.startswith(prefix)]))
+        return (self._current[key] for key in self._list_keys(prefix) if key in self._current)
+
+    def _list_keys(self, prefix: str) -> list[str]:
+        """Return in order the keys that exist or have a history."""
+        keys = self._sorted_keys
+        found = keys[bisect.bisect_left(keys, prefix) : bisect.bisect_left(keys, prefix + "\U0010ffff")]
+        return [key for key in found if key in self._versions]
 
     def _under_at(self, prefix: str, revision: int) -> Iterable[KeyValue]:
         self._check_revision(revision, oldest=self.compact_revision)
-        for key in sorted([key for key in self._versions if key.startswith(prefix)]):
+        for key in self._list_keys(prefix):
             versions = self._versions[key]
             index = bisect.bisect_right(versions, revision, key=lambda version: version[0])
             kv = versions[index - 1][1] if index else None
@@ -304,6 +311,9 @@ class MemoryStore:
             self._current[key] = kv
             if kv.lease:
                 self._leases[kv.lease].keys.add(key)
+        index = bisect.bisect_left(self._sorted_keys, key)
+        if self._sorted_keys[index : index + 1] != [key]:
+            self._sorted_keys.insert(index, key)
         self._versions.setdefault(key, []).append((revision, kv))
 
     def _wake(self) -> None:
