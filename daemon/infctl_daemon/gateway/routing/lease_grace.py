@@ -2,8 +2,8 @@
 
 A launch is unverified if its endpoint left etcd without a fault notice (a lost lease, usually registered again soon),
 or if it came from the snapshot on disk. It gets new work only while it answers a probe with its own key and its daemon,
-if reachable, does not report it ended. Its grace period runs only while etcd is available. During an etcd outage the
-daemons of all other launches are probed too.
+if reachable, does not report it ended. Its grace period runs only while etcd is available, and not while it answers
+and its pool has nothing better. During an etcd outage the daemons of all other launches are probed too.
 """
 
 from __future__ import annotations
@@ -142,6 +142,10 @@ class UnverifiedTable(Protocol):
         """Return the launches that are routed to only on etcd's last known state."""
         ...
 
+    def last_resorts(self) -> set[str]:
+        """Return the launches that answer, while etcd confirms none that could serve in their place."""
+        ...
+
     def over(self, launch: str) -> bool:
         """Record that its daemon reports it ended; return False if that was known."""
         ...
@@ -185,8 +189,9 @@ class LeaseGrace:
             now = loop.time()
             elapsed = now - counted_at
             counted_at = now
+            last_resorts = self._table.last_resorts()
             for launch, state in unverified.items():
-                if self._is_store_current:
+                if self._is_store_current and launch not in last_resorts:
                     state.grace_seconds -= elapsed
                 if state.grace_seconds <= 0 or now >= state.until:
                     fields = {"launch": launch, **record_fields(self._table.record(launch))}

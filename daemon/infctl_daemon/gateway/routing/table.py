@@ -360,6 +360,13 @@ class RoutingTable:
             if not self.health_of(launch).has_ended and launch not in self.unverified
         ]
 
+    def last_resorts(self) -> set[str]:
+        """Return the launches that answer, while etcd confirms none with their pool and role."""
+        records = [record for record in self._launches.values() if record.pool in self._pools]
+        confirmed = {(record.pool, record.role) for record in records if record.launch not in self.unverified}
+        unconfirmed = (record.launch for record in records if (record.pool, record.role) not in confirmed)
+        return set(filter(self.unverified.allows, unconfirmed))
+
     def quarantined(self) -> dict[str, str]:
         return {launch: health.quarantine for launch, health in self.health().items() if health.quarantine}
 

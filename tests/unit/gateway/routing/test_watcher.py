@@ -229,6 +229,24 @@ async def test_grace_period_pauses_in_a_store_outage(cluster, monkeypatch):
         await until(lambda: cluster.table.record("a-1") is None, 15, "forgotten")
 
 
+@pytest.mark.parametrize("end", ["replaced", "pool deleted", "engine gone"])
+async def test_last_launch_of_a_pool_outlasts_its_grace_period(cluster, monkeypatch, end):
+    monkeypatch.setattr(grace_module, "PROBE_INTERVAL", 0.05)
+    cluster.table._grace = 0.2
+    await cluster.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    async with grace(cluster) as worker:
+        await lose_lease(cluster)
+        await until(lambda: worker.probe_count > 10, 15, "it is probed beyond its grace period")
+        assert cluster.table.record("a-1")
+        if end == "replaced":
+            await cluster.store.put(KEYS.endpoint("b"), encode(cluster.endpoint("b-1", group="b")))
+        elif end == "pool deleted":
+            await cluster.store.txn((), [Delete(KEYS.pool_spec("p"))])
+        else:
+            worker.key = "of another launch"
+        await until(lambda: cluster.table.record("a-1") is None, 15, "forgotten")
+
+
 class FourLaunches:
     """A routing table of four launches in doubt, of which `silent` do not answer and one refuses."""
 
