@@ -1,15 +1,16 @@
-"""Runs each test that is marked `simulated`, with its fixtures, in a simulation of its own."""
+"""Runs each test that is marked `simulated` in a simulation of its own, unless it shares a fixture with others."""
 
 from __future__ import annotations
 
 import tempfile
+import time
 import warnings
 from pathlib import Path
 
 import pytest
 from _pytest.runner import runtestprotocol
 
-TIMEOUT_SHARE = 0.9  # of the test's timeout; the simulation must end first, to show where it hangs
+_REPORTS = pytest.StashKey[list[pytest.TestReport]]()
 
 
 def pytest_addoption(parser):
@@ -22,6 +23,46 @@ def is_simulated(item) -> bool:
     return choice == "simulated" if choice else item.get_closest_marker("simulated") is not None
 
 
+def _uses_module_fixture(item) -> bool:
+    return any(versions[-1].scope == "module" for versions in item._fixtureinfo.name2fixturedefs.values())
+
+
+def _list_companions(item) -> list:
+    """Return the tests that run in this one's simulation, itself included."""
+    if not _uses_module_fixture(item):
+        return [item]
+    neighbours = [other for other in item.session.items if other.path == item.path]
+    return [other for other in neighbours if is_simulated(other) and _uses_module_fixture(other)]
+
+
+def _simulate(items: list) -> list[list[pytest.TestReport]]:
+    """Return the reports of each test."""
+    from tests.simulation.system.boot import SimulationFailed, simulate  # it imports the whole product
+
+    first = items[0]
+    config = first.config
+    folder = tempfile.mkdtemp(prefix="s", dir=config._tmp_path_factory.getbasetemp())
+
+    def run_test(item, next_item) -> list[dict]:
+        reports = runtestprotocol(item, log=False, nextitem=next_item)
+        return [config.hook.pytest_report_to_serializable(config=config, report=report) for report in reports]
+
+    def run() -> list[list[dict]]:
+        config.pluginmanager.unregister(name="capturemanager")  # it would replace every process's sys.stdout
+        config._tmp_path_factory._basetemp = Path(folder)  # all simulations log the same times
+        warnings.simplefilter("ignore")  # as in the programs that now share this interpreter
+        return list(map(run_test, items, [*items[1:], first.session]))  # the session's fixtures stay
+
+    def restore(data: dict) -> pytest.TestReport:
+        return config.hook.pytest_report_from_serializable(config=config, data=data)
+
+    try:
+        results = simulate(run, config.getoption("simulation_seed"))
+    except SimulationFailed as error:
+        return [[pytest.TestReport(item.nodeid, item.location, {}, "failed", str(error), "call")] for item in items]
+    return [list(map(restore, reports)) for reports in results]
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: not is_simulated(item))  # first, so that no fork inherits a real cluster
@@ -31,27 +72,16 @@ def pytest_collection_modifyitems(items):
 def pytest_runtest_protocol(item):
     if not is_simulated(item):
         return None
-    from tests.simulation.system.boot import SimulationFailed, simulate  # it imports the whole product
-
-    config = item.config
-
-    def run() -> list[dict]:
-        config.pluginmanager.unregister(name="capturemanager")  # it would replace every process's sys.stdout
-        config._tmp_path_factory._basetemp = Path(folder)  # all simulations log the same times
-        warnings.simplefilter("ignore")  # as in the programs that now share this interpreter
-        reports = runtestprotocol(item, log=False, nextitem=item.session)  # tears down all but the session
-        return [config.hook.pytest_report_to_serializable(config=config, report=report) for report in reports]
-
-    folder = tempfile.mkdtemp(prefix="s", dir=config._tmp_path_factory.getbasetemp())
-    marker = item.get_closest_marker("timeout")
-    timeout = float(marker.args[0] if marker else config.getini("timeout"))
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    try:
-        results = simulate(run, config.getoption("simulation_seed"), TIMEOUT_SHARE * timeout)
-        reports = [config.hook.pytest_report_from_serializable(config=config, data=data) for data in results]
-    except SimulationFailed as error:
-        reports = [pytest.TestReport(item.nodeid, item.location, {}, "failed", str(error), "call")]
-    for report in reports:
+    if _REPORTS not in item.stash:
+        companions = _list_companions(item)
+        began = time.monotonic()
+        results = _simulate(companions)
+        for companion, reports in zip(companions, results, strict=True):
+            companion.stash[_REPORTS] = reports
+            for report in reports:  # its own duration is virtual
+                report.duration = (time.monotonic() - began) / len(companions) / len(reports)
+    for report in item.stash[_REPORTS]:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True

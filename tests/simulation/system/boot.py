@@ -18,12 +18,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.simulation.system import clocks, files, kernel, loop, network, processes, seams, threads
+from tests.simulation.system import clocks, files, kernel, loop, network, ordering, processes, seams, threads
 from tests.support.processes.preload import import_everything
 
 T = TypeVar("T")
 
-REAL_SECONDS = 1200.0  # ends a simulation that spins, or blocks in a real call
+STUCK_SECONDS = 120.0  # without progress, in real time: it spins, or blocks in a real call
 _REPLACEMENTS = {
     id(real): (real, simulated)
     for module in (clocks, files, network, processes, seams)
@@ -68,6 +68,7 @@ def prepare() -> list[Callable[[], None]]:
     for namespace in namespaces:
         if changes := {name: _replace(value) for name, value in namespace.items() if id(value) in _REPLACEMENTS}:
             assignments.append(functools.partial(namespace.update, changes))
+    ordering.find_classes()
     gc.enable()
     return assignments
 
@@ -88,9 +89,10 @@ def _install(seed: int, folder: Path) -> None:
     loop.install()
     processes.install(first)
     seams.install()
+    ordering.install()
 
 
-def simulate(function: Callable[[], T], seed: int = 0, real_seconds: float = REAL_SECONDS) -> T:
+def simulate(function: Callable[[], T], seed: int = 0) -> T:
     """Return the function's result, which must be picklable. Raises SimulationFailed."""
     prepare()
     sys.stdout.flush()
@@ -99,7 +101,9 @@ def simulate(function: Callable[[], T], seed: int = 0, real_seconds: float = REA
         if pid == 0:
             code = 1
             try:
-                faulthandler.dump_traceback_later(real_seconds, exit=True, file=output)
+                watchdog = functools.partial(faulthandler.dump_traceback_later, STUCK_SECONDS, exit=True, file=output)
+                kernel.on_progress.append(watchdog)
+                watchdog()
                 _install(seed, Path(folder))
                 output.write(pickle.dumps(function()))
                 code = 0

@@ -96,6 +96,7 @@ def install(folder: Path) -> None:
         path.mkdir(parents=True)
     for name in ("fd", "ns"):
         (proc / "self" / name).symlink_to(f"/proc/self/{name}")
+    (proc / "locks").symlink_to("/proc/locks")
     (proc / "self/mountinfo").write_text("")  # no cgroups, so that launches are sessions
     (proc / "self/cgroup").write_text("0::/\n")
     (proc / "self/statm").write_text("0 0 0 0 0 0 0\n")

@@ -24,12 +24,14 @@ FIRST_PID = 5_000_000  # above Linux's highest, so that it cannot be mistaken fo
 BOOT_SECONDS = 1000.0  # the monotonic clock at the start; code may take 0 for "never"
 MIN_WAIT_SECONDS = 1e-6  # so that a loop around a tiny timeout ends
 MAX_LATENCY_SECONDS = 0.0004  # of a message in a data centre; the seed draws each one, and so decides races
+PROGRESS_SWITCHES = 2000  # about a second of CPU
 
 now = BOOT_SECONDS
 switches = 0
 current: Thread
 processes: dict[int, Process] = {}  # also ended ones, whose greenlets would run again if they were collected
 on_change: list[Callable[[Process], None]] = []
+on_progress: list[Callable[[], None]] = []  # called after every PROGRESS_SWITCHES
 
 _rng = random.Random()
 _numbers = itertools.count()
@@ -215,6 +217,9 @@ def _schedule(main: Thread) -> NoReturn:
             continue
         now = due_at
         switches += 1
+        if switches % PROGRESS_SWITCHES == 0:
+            for callback in on_progress:
+                callback()
         current = thread
         thread.greenlet.switch()
 

@@ -8,6 +8,7 @@ import itertools
 import os
 import select
 import selectors
+import socketserver
 import subprocess
 from asyncio import unix_events
 
@@ -119,4 +120,4 @@ class Loop(asyncio.SelectorEventLoop):
 def install() -> None:
     unix_events._UnixDefaultEventLoopPolicy._loop_factory = uvloop.new_event_loop = Loop
     uvloop.run = asyncio.run
-    selectors.DefaultSelector = subprocess._PopenSelector = Selector
+    selectors.DefaultSelector = subprocess._PopenSelector = socketserver._ServerSelector = Selector

@@ -23,6 +23,7 @@ Side = Callable[[Process], bool]
 BACKLOG = 4096  # a full Unix socket refuses at once, where TCP would try again
 
 _real_epoll = select.epoll
+_real_poll = select.poll
 _real_getpid = os.getpid
 _ports = itertools.cycle(range(32768, 61000))
 _owners: dict[bytes, Process] = {}  # who has last bound each name
@@ -257,20 +258,38 @@ class Epoll:
         return is_held
 
 
+class Poll:
+    def __init__(self) -> None:
+        self._events: dict[int, int] = {}
+
+    def register(self, file, events: int) -> None:
+        self._events[_fileno(file)] = events
+
+    def unregister(self, file) -> None:
+        del self._events[_fileno(file)]
+
+    def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
+        poll = _real_poll()
+        for fd, events in self._events.items():
+            poll.register(fd, events)
+        timeout = None if milliseconds is None or milliseconds < 0 else milliseconds / 1000
+        return kernel.wait_until(lambda: poll.poll(0), timeout, list(self._events.items()))
+
+
+def _fileno(file) -> int:
+    return file if isinstance(file, int) else file.fileno()
+
+
 def _select(readers, writers, _errors, timeout=None):
-    watched = [(file, select.POLLIN) for file in readers] + [(file, select.POLLOUT) for file in writers]
-    descriptors = [(file if isinstance(file, int) else file.fileno(), events) for file, events in watched]
-    poll = select.poll()
-    for descriptor in descriptors:
-        poll.register(*descriptor)
-    ready = dict(kernel.wait_until(lambda: poll.poll(0), timeout, descriptors))
-    if not ready:
-        return [], [], []
-    found = [file for (file, _), (fd, _) in zip(watched, descriptors, strict=True) if fd in ready]
-    return [file for file in readers if file in found], [file for file in writers if file in found], []
+    poll = Poll()
+    for files_to_watch, events in ((readers, select.POLLIN), (writers, select.POLLOUT)):
+        for file in files_to_watch:
+            poll.register(file, events)
+    ready = dict(poll.poll(None if timeout is None else timeout * 1000))
+    return *([file for file in watched if _fileno(file) in ready] for watched in (readers, writers)), []
 
 
-REPLACEMENTS = {select.select: _select, socket.getaddrinfo: _getaddrinfo}
+REPLACEMENTS = {select.select: _select, select.poll: Poll, socket.getaddrinfo: _getaddrinfo}
 
 
 def install() -> None:

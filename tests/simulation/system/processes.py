@@ -28,6 +28,8 @@ NO_TIMEOUT = 1e9
 _SCRIPTS = {script.name: script.module for script in distribution("infctl").entry_points}
 _SCRIPTS["etcd"] = "tests.simulation.system.etcd"
 _HOST_FLAGS = {"infctl_daemon.node.main": "--node", "infctl_daemon.gateway.main": "--name"}
+_DETACHING_MODULE = "infctl.client.drill.keeper"
+_NVML_MODULE = "infctl_daemon.gpu.nvml_child"  # it would block in real calls
 _real_communicate = subprocess.Popen.communicate
 _pidfds: dict[int, Process] = {}
 
@@ -103,7 +105,7 @@ def _parse_command(argv: list[str]) -> tuple[str, list[str]]:
     """Return the module to run, or "-c", and the arguments."""
     words = argv[1:] if argv[0] == sys.executable else argv
     match words[1:] if words[0] == "-P" else words:
-        case ["-m", module, *arguments] if module.startswith(("infctl", "tests.")):
+        case ["-m", module, *arguments] if module.startswith(("infctl", "tests.")) and module != _NVML_MODULE:
             return module, arguments
         case ["-c", *arguments]:
             return "-c", arguments
@@ -141,7 +143,7 @@ def _start(process: Process, body: Callable[[], int | None], delay: float) -> in
         if isinstance(code, str):
             print(code, file=sys.stderr)
             code = 1
-        process.exit(code or 0)
+        kernel.current.process.exit(code or 0)  # another one, if it has detached
 
     process.set_state("S")
     kernel.Thread(process, run, delay)
@@ -173,9 +175,24 @@ def fork_child(title: str, body: Callable[[], None]) -> int:
     child = Process([title], parent.env, parent, parent.host)
     _open_streams(child, [-1, -1, -1])
     _share_sockets(child, lambda fd: True)
+    child.globals.update(parent.globals)
     child.handlers[signal.SIGUSR2] = partial(child.exit, 0)
     parent.on_exit.append(partial(child.send_signal, signal.SIGKILL))
     return _start(child, body, 0)
+
+
+def _detach() -> int:
+    """Fork for a program whose parent exits at once, so that only the child needs the calling thread."""
+    thread = kernel.current
+    parent = thread.process
+    if _DETACHING_MODULE not in parent.argv:
+        _refuse()
+    child = thread.process = Process(parent.argv, parent.env, parent, parent.host)
+    child.threads[thread] = parent.threads.pop(thread)
+    _open_streams(child, [-1, -1, -1])
+    child.set_state("S")
+    parent.exit(0)
+    return 0
 
 
 def _execve(_path, argv, _env) -> None:
@@ -250,7 +267,8 @@ REPLACEMENTS = {
     os.execve: _execve,
     os._exit: lambda code: kernel.current.process.exit(code),
     signal.signal: _set_handler,
-    **dict.fromkeys((os.fork, os.system, os.posix_spawn), _refuse),
+    os.fork: _detach,
+    **dict.fromkeys((os.system, os.posix_spawn), _refuse),
 }
 
 

@@ -7,6 +7,7 @@ import functools
 import gc
 import logging
 import os
+import tempfile
 from collections import UserDict
 
 import grpc.aio
@@ -14,8 +15,10 @@ import zmq.asyncio
 
 from infctl.adapters import peer_user
 from infctl_daemon.engine.sim import process as engine_process
+from infctl_daemon.engine.sim.ranks.scheduler import Scheduler
 from infctl_daemon.proc import drivers, procfs
 from infctl_daemon.runtime import crash, log
+from infctl_engine import features
 from tests.simulation.system import kernel, kv_events, processes, rpc
 
 
@@ -29,13 +32,18 @@ def _per_process(name: str, make_default) -> property:
     return property(read, write)
 
 
-class _LogFields(UserDict):
-    data = _per_process("log fields", dict)
+def _make_per_process_dict(name: str) -> UserDict:
+    return type("PerProcessDict", (UserDict,), {"data": _per_process(name, dict)})()
 
 
 def _crash_at(name: str, point=crash.point) -> None:
     crash._CRASH_AT = os.environ.get("INFCTL_CRASH_AT", "")
     point(name)
+
+
+def _run_scheduler(scheduler: Scheduler, run=Scheduler.run) -> None:
+    kernel.current.process.globals["scheduler"] = scheduler  # for the checks, which ask it whether it has room
+    run(scheduler)
 
 
 def _do_nothing(*_, **__) -> None:
@@ -50,6 +58,7 @@ REPLACEMENTS = {
     peer_user.is_from_owner: lambda transport: True,
     drivers.find_systemd_problem: lambda: "the simulation has none",
     crash.point: _crash_at,
+    tempfile.gettempdir: lambda: os.environ.get("TMPDIR", "/tmp"),  # the real one remembers the first process's
     grpc.aio.insecure_channel: rpc.Channel,
     **_PROC_CACHES,
     **dict.fromkeys((gc.collect, gc.freeze, gc.set_threshold, faulthandler.enable), _do_nothing),
@@ -57,10 +66,12 @@ REPLACEMENTS = {
 
 
 def install() -> None:
+    Scheduler.run = _run_scheduler
     zmq.Context = zmq.asyncio.Context = kv_events.Context
     kernel.on_change.append(lambda _: [cache.cache_clear() for cache in _PROC_CACHES.values()])
     log._Threshold.level = _per_process("log level", lambda: logging.INFO)
-    log._global_fields = _LogFields()
+    log._global_fields = _make_per_process_dict("log fields")
+    features._next_refresh = _make_per_process_dict("feature times")
     logging.RootLogger.handlers = _per_process("log handlers", list)
     logging.RootLogger.setLevel = _do_nothing
     logging.getLogger("sim").setLevel(logging.INFO)
