@@ -1,0 +1,76 @@
+"""The control's plain balancer: `python -m tests.simulation.balancer PORT ENGINE_URL...`.
+
+It keeps a conversation on its engine, and gives a new one to the engine that has the fewest. It avoids engines that
+refuse a connection or fail their health check, and replays nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections import Counter
+
+import aiohttp
+from aiohttp import web
+
+HEALTH_SECONDS = 1.0  # between checks, and for each; quicker than usual, which favours the control
+KEY_TOKENS = 32  # that tell conversations apart
+
+
+class Balancer:
+    def __init__(self, http: aiohttp.ClientSession) -> None:
+        self._http = http
+        self._healthy: set[str] = set()
+        self._homes: dict[tuple[int, ...], str] = {}
+
+    async def watch(self, engine: str) -> None:
+        while True:
+            try:
+                async with asyncio.timeout(HEALTH_SECONDS), self._http.get(f"{engine}/ready", raise_for_status=True):
+                    self._healthy.add(engine)
+            except (aiohttp.ClientError, TimeoutError):
+                self._healthy.discard(engine)
+            await asyncio.sleep(HEALTH_SECONDS)
+
+    async def status(self, _: web.Request) -> web.Response:
+        return web.json_response({"routable": sorted(self._healthy)})
+
+    async def generate(self, request: web.Request) -> web.StreamResponse:
+        body = await request.read()
+        conversation = tuple(json.loads(body)["input_ids"][:KEY_TOKENS])
+        while self._healthy:
+            if self._homes.get(conversation) not in self._healthy:
+                residents = Counter(self._homes.values())
+                self._homes[conversation] = min(sorted(self._healthy), key=residents.__getitem__)
+            engine = self._homes[conversation]
+            try:
+                return await self._relay(request, engine, body)
+            except aiohttp.ClientConnectorError:
+                self._healthy.discard(engine)
+        raise web.HTTPServiceUnavailable
+
+    async def _relay(self, request: web.Request, engine: str, body: bytes) -> web.StreamResponse:
+        headers = {"content-type": "application/json"}
+        async with self._http.post(f"{engine}/generate", data=body, headers=headers) as upstream:
+            response = web.StreamResponse(status=upstream.status, headers={"content-type": upstream.content_type})
+            await response.prepare(request)
+            async for data in upstream.content.iter_any():
+                await response.write(data)
+            return response
+
+
+async def main(port: str, *engines: str) -> None:
+    connector = aiohttp.TCPConnector(limit=0, force_close=True)
+    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout()) as http:
+        balancer = Balancer(http)
+        app = web.Application(client_max_size=2**26)
+        app.add_routes([web.post("/generate", balancer.generate), web.get("/v1/status", balancer.status)])
+        runner = web.AppRunner(app, handler_cancellation=True)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", int(port)).start()
+        await asyncio.gather(*map(balancer.watch, engines))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

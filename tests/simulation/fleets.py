@@ -1,0 +1,211 @@
+"""The same engines under infctl, or behind a plain balancer as the control. Both run simulated or on real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import aiohttp
+import psutil
+
+from infctl.adapters.free_port import free_port, free_ports
+from infctl.client.serve.plan import LOAD_DEADLINE
+from infctl_daemon.engine.sim.model import write_model
+from infctl_daemon.proc.state_file import StateFile
+from tests.simulation.system import clocks, etcd, network
+from tests.support.clusters.cluster import Cluster
+from tests.support.engines.engine_env import ENGINE_ENV
+from tests.support.store.etcd import BINARIES, live_etcd
+
+MODEL = "model"
+SLOTS = 256
+RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
+# A careful operator's settings, which infctl makes too: without them, a crashed engine lingers for a minute.
+_QUICK_EXIT = {"SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0", "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0"}
+
+
+class Fleet(contextlib.AsyncExitStack):
+    """Engines are numbered from 0. A fault of something that the control does not have only takes its time there."""
+
+    url: str
+    admin: str
+
+    def __init__(self, folder: Path, replicas: int, engine_args: Sequence[str]) -> None:
+        super().__init__()
+        self.folder = folder
+        self.replicas = replicas
+        self._engine_args = list(engine_args)
+        write_model(folder / MODEL, context=262_144)
+
+    async def count_ready(self, http: aiohttp.ClientSession) -> int:
+        """Count the engines to which new requests can go."""
+        try:
+            async with http.get(f"{self.admin}/v1/status") as response:
+                status = await response.json()
+        except aiohttp.ClientError:
+            return 0
+        return len(set(status["routable"]).difference(status.get("quarantined", ())))
+
+    def _find_rank(self, number: int) -> psutil.Process:
+        children = psutil.Process(self._find_engine(number)).children()
+        return next(child for child in children if "scheduler" in child.cmdline()[0])
+
+    async def kill_engine(self, number: int) -> None:
+        self._find_rank(number).kill()
+
+    async def freeze_engine(self, number: int, seconds: float) -> None:
+        rank = self._find_rank(number)
+        rank.suspend()
+        await asyncio.sleep(seconds)
+        with contextlib.suppress(psutil.NoSuchProcess):
+            rank.resume()
+
+    async def cut_engine(self, number: int, seconds: float) -> None:
+        """Cut it off from the gateway or balancer. Only in the simulation."""
+        engine = self._find_engine(number)
+        front = self._find_front().pid
+        with network.partition(lambda process: process.pid == engine, lambda process: process.pid == front):
+            await asyncio.sleep(seconds)
+
+    async def kill_gateway(self) -> None:
+        self._find_front().kill()
+        await asyncio.sleep(RESTART_SECONDS)
+        await self._start_front()
+
+    async def kill_daemon(self, number: int, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def freeze_store(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def lose_history(self, seconds: float) -> None:
+        """Take a snapshot of the store now, and restore it after `seconds`. Only in the simulation."""
+        await asyncio.sleep(seconds)
+
+    async def set_clock(self, host: str, seconds_ahead: float) -> None:
+        """Only in the simulation."""
+        clocks.offsets[host] = seconds_ahead
+
+
+class Infctl(Fleet):
+    """The gateway `gw1`, and a pool as `infctl deploy` makes it, with one replica on each node from `n1` on."""
+
+    async def start(self) -> None:
+        store = await self.enter_async_context(live_etcd(BINARIES[-1], self.folder / "etcd"))
+        self.cluster = Cluster(self.folder, store, record=False)
+        self.push_async_callback(self.cluster.close)
+        for number in range(self.replicas):
+            self.cluster.start_other_daemon(number + 1)
+        self._port = free_port()
+        await self._start_front()
+        template = {
+            "engine": "sim",
+            "modelPath": str(self.folder / MODEL),
+            "maxRunning": SLOTS,
+            "engineArgs": self._engine_args,
+            "env": ENGINE_ENV,
+        }
+        spec = {
+            "model": MODEL,
+            "replicas": self.replicas,
+            "launchWaitSeconds": LOAD_DEADLINE,
+            "placement": {"useGpus": False, "maxPerNode": 1},
+            "template": template,
+        }
+        pool = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": MODEL}, "spec": spec}
+        (self.folder / "pool.yaml").write_text(json.dumps(pool))
+        await self._run("apply", "-f", str(self.folder / "pool.yaml"))
+
+    async def _run(self, *arguments: str) -> None:
+        code, output, errors = await self.cluster.cli(*arguments, timeout=LOAD_DEADLINE)
+        assert code == 0, output + errors
+
+    async def _start_front(self) -> None:
+        self.url, self.admin = await self.cluster.spawn_gateway("gateway", "gw1", port=str(self._port))
+
+    def _find_front(self) -> subprocess.Popen:
+        return self.cluster.processes["gateway"]
+
+    def _read_launch(self, number: int):
+        state_file = StateFile(self.folder / f"node{number + 1}")
+        (launch,) = (state for state in map(state_file.read, state_file.groups()) if state.processes)
+        return launch
+
+    def _find_engine(self, number: int) -> int:
+        return self._read_launch(number).processes[0].pid
+
+    async def restart_engine(self, number: int) -> None:
+        await self._run("restart", f"group/{self._read_launch(number).group}", "--yes")
+
+    async def kill_daemon(self, number: int, seconds: float) -> None:
+        daemon = self.cluster.processes[f"noded{number + 1}"]
+        daemon.kill()
+        daemon.wait()
+        await asyncio.sleep(seconds)
+        self.cluster.start_other_daemon(number + 1)
+
+    async def freeze_store(self, seconds: float) -> None:
+        self.cluster.etcd.freeze()
+        await asyncio.sleep(seconds)
+        self.cluster.etcd.thaw()
+
+    async def lose_history(self, seconds: float) -> None:
+        snapshot = etcd.take_snapshot()
+        await asyncio.sleep(seconds)
+        self.cluster.etcd.kill()
+        etcd.databases.update(snapshot)
+        await self.cluster.etcd.start()
+
+
+class Control(Fleet):
+    """Engines that are restarted when they exit, as by systemd, behind `balancer.py`."""
+
+    async def start(self) -> None:
+        self._port, *self._ports = free_ports(self.replicas + 1)
+        self.url = self.admin = f"http://127.0.0.1:{self._port}"
+        self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self.push_async_callback(self._stop)
+        for number in range(self.replicas):
+            self.callback(asyncio.create_task(self._keep_running(number)).cancel)
+        await self._start_front()
+
+    async def _spawn(self, name: str, *arguments: str) -> asyncio.subprocess.Process:
+        with open(self.folder / f"{name}.log", "ab") as log:
+            self._processes[name] = await asyncio.create_subprocess_exec(
+                sys.executable, "-m", *arguments, env=os.environ | ENGINE_ENV | _QUICK_EXIT, stdout=log, stderr=log
+            )
+        return self._processes[name]
+
+    async def _stop(self) -> None:
+        for process in self._processes.values():
+            if process.returncode is None:
+                process.kill()
+            await process.wait()
+
+    async def _keep_running(self, number: int) -> None:
+        flags = ("--model-path", str(self.folder / MODEL), "--port", str(self._ports[number]))
+        flags += ("--max-running-requests", str(SLOTS), *self._engine_args)
+        while True:
+            engine = await self._spawn(f"engine{number}", "infctl_daemon.engine.sim", *flags)
+            await engine.wait()
+            await asyncio.sleep(RESTART_SECONDS)
+
+    async def _start_front(self) -> None:
+        engines = (f"http://127.0.0.1:{port}" for port in self._ports)
+        await self._spawn("balancer", "tests.simulation.balancer", str(self._port), *engines)
+
+    def _find_front(self) -> asyncio.subprocess.Process:
+        return self._processes["balancer"]
+
+    def _find_engine(self, number: int) -> int:
+        return self._processes[f"engine{number}"].pid
+
+    async def restart_engine(self, number: int) -> None:
+        os.kill(self._find_engine(number), signal.SIGTERM)  # SGLang then finishes its requests

@@ -1,0 +1,148 @@
+"""Runs given clients through given faults, under infctl or the control, and reports what they got done."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import aiohttp
+
+from tests.simulation.agents import Agents, Step, run_agent
+from tests.simulation.engines import COSTS, LOAD_SECONDS, Engines
+from tests.simulation.fleets import Fleet, Infctl
+from tests.simulation.system import kernel
+from tests.simulation.system.boot import simulate
+from tests.soak.cluster import wait_for
+from tests.soak.judge import POLL_SECONDS, update_spans
+from tests.soak.pauses import MAX_PAUSE_SECONDS
+from tests.soak.run import BACKOFF_SECONDS
+from tests.soak.timeline import Span
+
+# With a tenth of the tokens and of the rate, times are production's at a tenth of the CPU. A context takes 1.7 s.
+SCALED_COSTS = (
+    *COSTS,
+    *("--sim-prefill-rate", "21000", "--sim-prefill-depth-factor", "41", "--chunked-prefill-size", "819"),
+    *("--sim-kv-bytes-per-token", "370000", "--sim-first-token-seconds", "0"),
+)
+# How far real processes may differ, whose code takes time.
+TOLERANCE = 0.25
+TOLERANCE_SECONDS = 0.5
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """The faults begin when the clients have run for `warm_up_seconds`, and the next `seconds` are measured."""
+
+    faults: Callable[[Fleet], Awaitable[object]]
+    replicas: int = 2
+    agents: Agents = Agents(6)
+    engine_args: Sequence[str] = ()
+    load_seconds: float = LOAD_SECONDS
+    warm_up_seconds: float = 15.0
+    seconds: float = 40.0
+    can_be_real: bool = True  # real processes share one network, one clock and one history
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """`ready` has samples of the number of ready engines, and `answers` each agent's outputs."""
+
+    completed: int
+    errors: Counter[str]
+    longest_pause: float
+    ready: list[int]
+    answers: dict[int, list[list[int]]]
+    problems: list[str]
+
+    def __str__(self) -> str:
+        errors = ", ".join(f"{count} {error}" for error, count in self.errors.items()) or "none"
+        ready = f"{min(self.ready)} at least, {statistics.mean(self.ready):.1f} on average"
+        summary = f"{self.completed} completed; longest pause {self.longest_pause:.1f} s; ready engines {ready}"
+        return "\nPROBLEM ".join([f"{summary}; errors: {errors}", *self.problems])
+
+
+def have_same_answers(first: Outcome, second: Outcome) -> bool:
+    """Compare the steps that each agent has completed in both."""
+    pairs = (zip(answers, second.answers[agent], strict=False) for agent, answers in first.answers.items())
+    return all(left == right for pair in pairs for left, right in pair)
+
+
+def find_differences(simulated: Outcome, real: Outcome) -> list[str]:
+    pause_tolerance = max(TOLERANCE * real.longest_pause, TOLERANCE_SECONDS)
+    checks = {
+        "answers": have_same_answers(simulated, real),
+        "kinds of error": simulated.errors.keys() == real.errors.keys(),
+        "ready engines": min(simulated.ready) == min(real.ready),
+        "completed requests": abs(simulated.completed - real.completed) <= TOLERANCE * real.completed,
+        "longest pause": abs(simulated.longest_pause - real.longest_pause) <= pause_tolerance,
+    }
+    return [name for name, is_same in checks.items() if not is_same] + real.problems
+
+
+def simulate_scenario(scenario: Scenario, kind: type[Fleet], folder: Path, seed: int = 0) -> Outcome:
+    return simulate(lambda: asyncio.run(run_scenario(scenario, kind, folder)), seed)
+
+
+async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> Outcome:
+    engine_args = (*SCALED_COSTS, "--sim-load-seconds", str(scenario.load_seconds), *scenario.engine_args)
+    connector = aiohttp.TCPConnector(limit=0, force_close=True)
+    async with (
+        aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout()) as http,
+        kind(folder / kind.__name__.lower(), scenario.replicas, engine_args) as fleet,
+    ):
+
+        async def is_whole() -> bool:
+            return await fleet.count_ready(http) == scenario.replicas
+
+        deadline = scenario.load_seconds + BACKOFF_SECONDS
+        await fleet.start()
+        await wait_for(is_whole, "the engines are ready", deadline)
+        outcome = await _measure(scenario, fleet, http)
+        try:
+            await wait_for(is_whole, "all capacity returns unaided", deadline)
+        except TimeoutError as error:
+            outcome.problems.append(str(error))
+        return outcome
+
+
+async def _measure(scenario: Scenario, fleet: Fleet, http: aiohttp.ClientSession) -> Outcome:
+    steps: list[Step] = []
+    ready = []
+    engines = Engines()
+    without_room: list[Span] = []
+    async with asyncio.TaskGroup() as tasks:
+        numbers = range(scenario.agents.count)
+        clients = [tasks.create_task(run_agent(http, fleet.url, scenario.agents, number, steps)) for number in numbers]
+        await asyncio.sleep(scenario.warm_up_seconds)
+        measured = Span(time.monotonic(), time.monotonic() + scenario.seconds)
+        tasks.create_task(scenario.faults(fleet))
+        while time.monotonic() < measured.end:
+            ready.append(await fleet.count_ready(http))
+            if kernel.processes and isinstance(fleet, Infctl):  # only a simulation can look into engines
+                engines.sample()
+            update_spans(without_room, time.monotonic(), is_active=not engines.with_room)
+            await asyncio.sleep(POLL_SECONDS)
+        for client in clients:
+            client.cancel()
+    pauses = [pause for step in steps for pause in step.list_pauses(measured.end) if pause.overlaps(measured)]
+    needless_wait = max(pause.measure_uncovered([Span(0, measured.start), *without_room]) for pause in pauses)
+    problems = []
+    if needless_wait > MAX_PAUSE_SECONDS:
+        problems.append(f"a stream waited for {needless_wait:.1f} s while a ready group had room")
+    answers = defaultdict(list)
+    for step in steps:
+        if step.is_complete:
+            answers[step.agent].append(step.output)
+    return Outcome(
+        completed=sum(step.is_complete and step.progress[-1] > measured.start for step in steps),
+        errors=Counter(error for step in steps for error in step.errors),
+        longest_pause=max(pause.end - pause.start for pause in pauses),
+        ready=ready,
+        answers=answers,
+        problems=problems,
+    )

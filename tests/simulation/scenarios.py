@@ -1,0 +1,65 @@
+"""The scenarios that `make simulate ARGS='--scenario NAME'` and the tests run."""
+
+from __future__ import annotations
+
+import asyncio
+
+import aiohttp
+
+from infctl_daemon.engine.sim.model import SPECIALS
+from tests.simulation.agents import Agents, Step, send
+from tests.simulation.fleets import Fleet
+from tests.simulation.scenario import Scenario
+from tests.soak.workload import POISON_BYTE
+
+POISON = len(SPECIALS) + POISON_BYTE
+LONG_ANSWERS = Agents(9, context_tokens=700, output_tokens=600)
+
+
+async def _kill_two(fleet: Fleet) -> None:
+    await fleet.kill_engine(0)
+    await asyncio.sleep(0.7)
+    await fleet.kill_engine(1)
+
+
+async def _send_poison_once(fleet: Fleet) -> None:
+    async with aiohttp.ClientSession() as http:
+        await send(http, fleet.url, [300, POISON], Agents(1, timeout=30), Step(0))
+
+
+async def _kill_engine_without_store(fleet: Fleet) -> None:
+    await asyncio.gather(fleet.freeze_store(60), fleet.kill_engine(0))
+
+
+async def _forget_a_relaunch(fleet: Fleet) -> None:
+    await asyncio.gather(fleet.lose_history(20), fleet.kill_engine(0))
+
+
+async def _kill_with_wrong_clocks(fleet: Fleet) -> None:
+    await fleet.set_clock("n1", -3600)
+    await fleet.set_clock("gw1", 3600)
+    await fleet.kill_engine(0)
+
+
+SCENARIOS = {
+    "kill": Scenario(lambda fleet: fleet.kill_engine(0)),
+    "kill-only-replica": Scenario(lambda fleet: fleet.kill_engine(0), replicas=1, load_seconds=540, seconds=600),
+    "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60)),
+    "cut-off": Scenario(lambda fleet: fleet.cut_engine(0, 40), can_be_real=False),
+    "kill-gateway": Scenario(lambda fleet: fleet.kill_gateway()),
+    "kill-daemon": Scenario(lambda fleet: fleet.kill_daemon(0, 55), replicas=1, seconds=60),
+    "hung-store": Scenario(_kill_engine_without_store),
+    "lost-history": Scenario(_forget_a_relaunch, can_be_real=False),
+    "wrong-clocks": Scenario(_kill_with_wrong_clocks, can_be_real=False),
+    "two-kills": Scenario(_kill_two, replicas=3, agents=LONG_ANSWERS),
+    "poison": Scenario(_send_poison_once, engine_args=("--sim-poison-token", str(POISON))),
+    "restart": Scenario(lambda fleet: fleet.restart_engine(0), agents=Agents(16), warm_up_seconds=25),
+    # The contexts fill 70 % of the host tiers, which have twice the room of the GPUs.
+    "full-caches": Scenario(
+        lambda fleet: fleet.kill_engine(0),
+        agents=Agents(16),
+        engine_args=("--max-total-tokens", "70000", "--enable-hierarchical-cache"),
+        warm_up_seconds=25,
+        seconds=100,
+    ),
+}
