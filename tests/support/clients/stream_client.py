@@ -141,22 +141,31 @@ async def _follow(answer: aiohttp.ClientResponse, seen: Seen) -> None:
         seen.line(raw.decode().rstrip("\n"))
 
 
+POLL_SECONDS = 0.02  # a test that asks for less must catch a moment, and keeps its rate
 PATIENCE = 45.0
 """Seconds that every wait for a state may take: its deadline only ends what never comes. What is to be quick is
 measured by the test that says so."""
 
 
-async def until(condition: Any, timeout: float, what: str, every: float = 0.02, *, exactly: bool = False) -> Any:
+def choose_poll_delay(waited: float, shortest: float) -> float:
+    """Poll less often in a long wait, where the polls would cost more CPU than the cluster does."""
+    return max(shortest, min(waited / 20, 0.1))
+
+
+async def until(
+    condition: Any, timeout: float, what: str, every: float = POLL_SECONDS, *, exactly: bool = False
+) -> Any:
     """Wait until `condition()` is true (it may be a coroutine function); fails with `what` after `timeout` or
     `PATIENCE` seconds, whichever is longer, or `exactly` after `timeout`."""
     timeout = timeout if exactly else max(timeout, PATIENCE)
-    deadline = time.monotonic() + timeout
+    began = time.monotonic()
     while True:
         result = condition()
         if asyncio.iscoroutine(result):
             result = await result
         if result:
             return result
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - began
+        if waited > timeout:
             raise AssertionError(f"not within {timeout:g} s: {what}")
-        await asyncio.sleep(every)
+        await asyncio.sleep(choose_poll_delay(waited, every) if every >= POLL_SECONDS else every)

@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
+from tests.simulation.system.kernel import FIRST_PID
 from tests.support.clusters.cluster import BIN
 
 LIMITS = {"stallSeconds": 20, "leaseTtlSeconds": 40}
 SHORT_LEASE = {"stallSeconds": 9, "leaseTtlSeconds": 10}  # for a test that waits for a lease to expire
+
+
+def is_simulated() -> bool:
+    return os.getpid() >= FIRST_PID
+
+
+def unless_simulated(limits: dict[str, float]) -> dict[str, float]:
+    """Virtual time is neither slow nor busy, so there the default timers apply."""
+    return {} if is_simulated() else limits
 
 
 def lenient_timers(folder: Path, limits: dict[str, float] = LIMITS, **node: object) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from infctl.store.codec import decode
 from infctl.store.records.cluster import GroupSpec, Host, RankPart
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import RecordedProcess, StateFile
+from tests.support.clusters.lenient_timers import unless_simulated
 from tests.support.clusters.noded import Cluster, Noded, model, until
 from tests.support.store.etcd import BINARIES, LiveEtcd, live_etcd, store_on
 
@@ -81,7 +82,7 @@ async def hosts_cluster(
     **limits: float,
 ) -> AsyncIterator[Hosts]:
     async with live_etcd(BINARIES[0], folder / "etcd") as etcd, store_on(etcd.endpoint) as store:
-        limits["leaseTtlSeconds"] = lease
+        limits |= unless_simulated({"leaseTtlSeconds": lease})
         daemons = {node: HostNoded(folder / node, etcd.endpoint, node, limits) for node in nodes}
         try:
             for node, daemon in daemons.items():

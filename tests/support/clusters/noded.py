@@ -24,7 +24,8 @@ from infctl.store.notifications import notify_hosts
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, Health, PoolSpec, Restart
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile
-from tests.support.clients.stream_client import PATIENCE
+from tests.support.clients.stream_client import PATIENCE, choose_poll_delay
+from tests.support.clusters.lenient_timers import is_simulated, unless_simulated
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.processes.containers import remove_cgroups
 from tests.support.processes.leftovers import Footprint, footprint, nothing_left, sweep
@@ -41,13 +42,14 @@ CALM = {"stallSeconds": 10.0, "probeSeconds": 5.0, "leaseTtlSeconds": 60}  # a b
 async def until(what: Callable[[], Awaitable[T | None]], seconds: float = 25.0, why: str = "") -> T:
     """The first true answer, or a failed test: after `seconds`, and not before `PATIENCE`."""
     seconds = max(seconds, PATIENCE)
-    end = time.monotonic() + seconds
+    began = time.monotonic()
     while True:
         outcome = await what()
         if outcome:
             return outcome
-        assert time.monotonic() < end, f"not within {seconds:g} s: {why or what}"
-        await asyncio.sleep(0.05)
+        waited = time.monotonic() - began
+        assert waited < seconds, f"not within {seconds:g} s: {why or what}"
+        await asyncio.sleep(choose_poll_delay(waited, 0.05))
 
 
 async def killed(pid: int) -> None:
@@ -83,7 +85,7 @@ class Noded:
         self.folder = folder
         self.endpoint = endpoint
         self.node = node
-        self.limits = {**LIMITS, **(limits or {})}
+        self.limits = {**unless_simulated(LIMITS), **(limits or {})}
         self.state = StateFile(folder / "state")
         self.log = folder / "noded.log"
         self.record = folder / "record"
@@ -178,7 +180,7 @@ class Cluster:
             max_running=4,
             max_queued=4,
             engine_args=["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.01"],
-            restart=QUICK,
+            restart=Restart() if is_simulated() else QUICK,
             health=Health(warmup=False),  # it would add two seconds to every launch
         )
         spec = msgspec.structs.replace(base, **other)

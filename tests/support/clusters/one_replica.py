@@ -12,7 +12,7 @@ import openai
 from infctl.store.records.cluster import GroupStatus
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, running
-from tests.support.clusters.lenient_timers import LIMITS
+from tests.support.clusters.lenient_timers import LIMITS, unless_simulated
 
 POISON = 79
 STEADY = ("--sim-decode-seconds", "0.02")
@@ -20,7 +20,8 @@ CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "ma
 
 
 @contextlib.asynccontextmanager
-async def one_group(folder, *sim, groups=("a",), wait=300, attempts=5, delay=0.2, limits=LIMITS, **spec):
+async def one_group(folder, *sim, groups=("a",), wait=300, attempts=5, delay=0.2, limits=None, **spec):
+    limits = unless_simulated(LIMITS) | (limits or {})
     config = folder / "gateway.yaml"
     settings = {"apiVersion": "infctl/v1", "kind": "GatewayConfig", "keepAliveSeconds": 1, "limits": limits}
     config.write_text(json.dumps(settings))

@@ -18,7 +18,7 @@ from infctl.store.records.controller import Leader, PoolStatus
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, Cluster
-from tests.support.clusters.lenient_timers import LIMITS
+from tests.support.clusters.lenient_timers import LIMITS, unless_simulated
 from tests.support.clusters.noded import Noded
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.store.etcd import BINARIES, LiveEtcd
@@ -106,7 +106,7 @@ async def templated(
     nodes: int = 2,
     replicas: int = 0,
     *,
-    limits: Mapping[str, float] = LIMITS,
+    limits: Mapping[str, float] | None = None,
     gateway: Sequence[str] = (),
     own_disks: bool = False,
     **pool: Any,
@@ -117,7 +117,8 @@ async def templated(
     """
     etcd = await LiveEtcd(BINARIES[0], folder / "etcd").start()
     cluster = TemplatedCluster(folder, etcd, record=False)
-    calm = {"loadsPollSeconds": 1.0, "probeSeconds": 5.0, **limits}
+    limits = unless_simulated(LIMITS) if limits is None else limits
+    calm = {**unless_simulated({"loadsPollSeconds": 1.0, "probeSeconds": 5.0}), **limits}
     cluster.daemons = {f"n{n}": Noded(folder / f"n{n}", etcd.endpoint, f"n{n}", calm) for n in range(1, nodes + 1)}
     try:
         write_model(folder / "model")
