@@ -13,7 +13,7 @@ from infctl.store.records.cluster import Drain
 from tests.support.clusters.drills import ALLOW_DRILLS, Dev, failed
 from tests.support.clusters.templated import templated
 
-pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
 
 NEVER_PAUSED = """
 import sys
@@ -32,6 +32,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.simulated
 async def test_a_pause_in_a_rollout_passes_on_a_live_cluster(tmp_path: Path) -> None:
     async with templated(tmp_path, nodes=1) as cluster:
         await cluster.apply_pool(2, cluster.template(drain=Drain()))  # no hand-over within the drill's streams
@@ -43,6 +44,7 @@ async def test_a_pause_in_a_rollout_passes_on_a_live_cluster(tmp_path: Path) -> 
         assert await cluster.store.get(cluster.keys.controller_pause) is None
 
 
+@pytest.mark.long
 def test_a_controller_that_ignores_its_pause_fails_its_drill(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("tests.support.clusters.drills.INFCTL", [sys.executable, "-c", LONGER_PAUSE])
     dev = Dev(tmp_path, INFCTL_NODED_COMMAND=shlex.join([sys.executable, "-c", NEVER_PAUSED]))

@@ -10,14 +10,14 @@ import pytest
 
 from tests.support.clusters.drills import dev_cluster, failed
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(1200)]
 
 FAKES = Path(__file__).parents[1] / "support" / "fakes"
 GATEWAY = FAKES / "sabotage.py"
 NODED = FAKES / "sabotage_noded.py"
 
 
-@pytest.mark.parametrize("kind", ["epoch-check-off", pytest.param("position-check-off", marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["epoch-check-off", "position-check-off"])
 def test_a_gateway_without_a_fencing_check_fails_its_drill(tmp_path: Path, kind: str) -> None:
     command = shlex.join([sys.executable, str(GATEWAY), kind])
     with dev_cluster(tmp_path, INFCTL_GATEWAY_COMMAND=command) as dev:

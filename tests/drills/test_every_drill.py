@@ -1,4 +1,4 @@
-"""Every shipped drill passes on a fresh cluster. Timing checks are off, because other tests share the machine."""
+"""Every shipped drill passes on a fresh cluster. Only in virtual time does it check its timing too."""
 
 from __future__ import annotations
 
@@ -8,34 +8,23 @@ import pytest
 
 from infctl.config.documents.drill import shipped
 from tests.support.clusters.drills import Dev, failed, living
+from tests.support.clusters.lenient_timers import is_simulated
 from tests.support.store.valkey import need_server
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 
-# Other drills or tests in CI inject the same kinds of fault.
-_VARIANTS = ["kill-rank", "kill-idle-worker", "kill-gateway", "two-at-once", "parity"]
-_CONTROL_VARIANTS = ["freeze-etcd", "daemon-killed", "lose-etcd-member"]
-_WIRED_VARIANTS = ["cut-gateway-from-etcd", "cut-worker-to-gateway"]
-# Each share has its own cluster. The longest comes first.
-_SPECIAL = {name for name, d in shipped().items() if d.wired or d.replicated or d.kv_store or d.paired}
-_PLAIN = [
-    name
-    for name in shipped()
-    if name not in {*_SPECIAL, *_VARIANTS, *_CONTROL_VARIANTS, "soak", "lose-request-store", "kill-only-replica"}
-]
-SHARES = [
-    pytest.param(["soak"], marks=pytest.mark.long),
-    pytest.param(["replace-lost-node"], marks=pytest.mark.long),  # a node counts as lost after a minute
-    pytest.param(_VARIANTS, marks=pytest.mark.long),
-    pytest.param(_CONTROL_VARIANTS, marks=pytest.mark.long),
-    pytest.param(_WIRED_VARIANTS, marks=pytest.mark.long),
-    [name for name, drill in shipped().items() if drill.wired and name not in _WIRED_VARIANTS],
-    [name for name, drill in shipped().items() if drill.replicated and name != "replace-lost-node"],
-    *(_PLAIN[n::2] for n in range(2)),
-    ["kill-only-replica"],
-    [name for name, drill in shipped().items() if drill.paired],
-    ["lose-kv-store"],
+# A signal, a cut connection, and those that need what the simulation lacks. Each share has its own cluster.
+REAL_SHARES = [
+    ["freeze-rank", "burst", "disk-full", "gpu-lost"],
+    ["cut-gateway-to-worker"],
     ["lose-request-store"],
+]
+LONG_SHARES = [["soak"], ["lose-etcd-member"]]
+SIMULATED = [name for name in shipped() if not any(name in share for share in REAL_SHARES + LONG_SHARES)]
+SHARES = [
+    *REAL_SHARES,
+    *(pytest.param(share, marks=pytest.mark.long) for share in LONG_SHARES),
+    *(pytest.param([name], marks=pytest.mark.simulated) for name in SIMULATED),
 ]
 
 
@@ -45,7 +34,10 @@ def test_shipped_drills_pass(tmp_path_factory: pytest.TempPathFactory, monkeypat
         monkeypatch.setenv("PATH", str(need_server().parent), prepend=":")
     tmp_path = tmp_path_factory.mktemp("d")  # short, because the sockets for KV events are below it
     dev = Dev(tmp_path)
-    process = dev.infctl("drill", "run", *names, "--fresh", "--untimed", "--seed", "3", "-o", "json", timeout=1400)
+    timing = () if is_simulated() else ("--untimed",)  # other tests share the machine
+    if is_simulated():
+        monkeypatch.setattr("infctl.client.drill.target.ETCD_MEMBERS", 1)
+    process = dev.infctl("drill", "run", *names, "--fresh", *timing, "--seed", "3", "-o", "json", timeout=1400)
     reports = {report["spec"]["drill"]: report for report in map(json.loads, process.stdout.splitlines())}
     failures = {name: failed(reports[name]) if name in reports else "no report" for name in names}
     assert not any(failures.values()), f"{failures}\n{process.stderr}"

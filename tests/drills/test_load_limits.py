@@ -10,7 +10,7 @@ from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.drills import ALLOW_DRILLS, failed
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(600)]
 
 # A real limit takes three kills, each at a peak of the load. Here any kill sets one, and it lasts.
 LIMITS_AFTER_ONE_CRASH = """

@@ -138,6 +138,7 @@ async def test_parity_stops_at_its_time_limit(target):
     assert (await ParityRun(drill, target, print).play()).verdict == "stopped"
 
 
+@pytest.mark.simulated
 def test_one_replica_skips_the_migration(tmp_path):
     home = Home(tmp_path)
     with serving(home, "--engine", "sim", "--sim-decode-seconds", "0.002"):
@@ -146,8 +147,8 @@ def test_one_replica_skips_the_migration(tmp_path):
     assert lines[-1].startswith("PASSED") and lines[-1].endswith("migration")
 
 
+@pytest.mark.simulated
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")  # the cluster stops them by pid
-@pytest.mark.long
 async def test_pairs_skip_the_engine_but_migrate():
     async with open_fresh_target(Engine.SIM, print, paired=True) as target:
         checks = await play(target)

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -22,6 +24,7 @@ async def run_benchmark(*arguments, **env):
     return report
 
 
+@pytest.mark.long
 async def test_gateway_benchmark_reports_absent_peer(tmp_path):
     report = await run_benchmark("gateway", "--only", "infctl,smg", XDG_CACHE_HOME=str(tmp_path))
     assert report["contestants"] == ["direct", "infctl"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable
@@ -17,27 +18,38 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.store.records.cluster import Drain
 from infctl.store.records.intents import Disruptions
 from tests.support.clients.stream_client import Seen, body, until, watch
-from tests.support.clusters.lenient_timers import SHORT_LEASE
+from tests.support.clusters.lenient_timers import is_simulated
 from tests.support.clusters.noded import killed
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
 from tests.support.doctor import wait_for_finding, wait_until_clean
 from tests.support.fakes import dying_noded
 from tests.support.store.etcd import BINARIES
 
-pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),
+]
 
 GROUP = "tiny-0"
 TARGET = f"group/{GROUP}"
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[TemplatedCluster]:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TemplatedCluster]:
     """Two replicas on one node. A stream stops at its 20th token, and then holds up a drain."""
     async with templated(tmp_path, nodes=1) as cluster:
         daemon = cluster.daemons["n1"]
-        await kill_daemon(cluster)
-        daemon.inside = [sys.executable, dying_noded.__file__, str(tmp_path / "countdown")]
-        daemon.start()
+        if is_simulated():  # all processes share the patch, and only the daemon's writes count
+            count = dying_noded.count_write
+            monkeypatch.setattr(
+                dying_noded, "count_write", lambda file: os.getpid() == daemon.process.pid and count(file)
+            )
+            dying_noded.die_after_writes(tmp_path / "countdown")
+        else:
+            await kill_daemon(cluster)
+            daemon.inside = [sys.executable, dying_noded.__file__, str(tmp_path / "countdown")]
+            daemon.start()
         template = cluster.template("--sim-fault", "hold:at=20", drain=Drain(hand_over=400.0))
         await cluster.apply_pool(2, template, max_per_node=3)
         await cluster.settled()
@@ -154,10 +166,16 @@ async def interrupt_rollout(cluster: TemplatedCluster, writes: int) -> bool:
     return was_killed
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", [1, 2], ids=["odd", "even"])
-@pytest.mark.parametrize("operation", [interrupt_drain, interrupt_node_drain, interrupt_restart, interrupt_rollout])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        interrupt_drain,
+        interrupt_restart,
+        *(pytest.param(slow, marks=pytest.mark.long) for slow in (interrupt_node_drain, interrupt_rollout)),
+    ],
+)
 async def test_daemon_is_killed_after_every_write(cluster: TemplatedCluster, operation: Any, first: int) -> None:
     for writes in itertools.count(first, 2):
         was_killed = await operation(cluster, writes)
@@ -174,7 +192,6 @@ async def test_daemon_is_killed_after_some_writes(cluster: TemplatedCluster) -> 
         await assert_recovered(cluster)
 
 
-@pytest.mark.long
 async def test_engine_ends_while_its_drain_has_no_daemon(cluster: TemplatedCluster) -> None:
     drain, stream = await start_slow(cluster, "drain")
     restart = await start(cluster, "restart", "group/tiny-1", below_min=True)
@@ -189,7 +206,6 @@ async def test_engine_ends_while_its_drain_has_no_daemon(cluster: TemplatedClust
     await assert_recovered(cluster)
 
 
-@pytest.mark.long
 async def test_resumed_drain_still_waits_for_min_ready(cluster: TemplatedCluster) -> None:
     await operate(cluster, "drain", "group/tiny-1")
     before = await cluster.endpoint(GROUP)
@@ -203,7 +219,6 @@ async def test_resumed_drain_still_waits_for_min_ready(cluster: TemplatedCluster
     assert (after.launch, after.state) == (before.launch, "ready")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("outcome", ["expired", "undrained"])
 async def test_drain_that_is_not_resumed_returns_the_group(cluster: TemplatedCluster, outcome: str) -> None:
     before = await cluster.endpoint(GROUP)
@@ -221,7 +236,6 @@ async def test_drain_that_is_not_resumed_returns_the_group(cluster: TemplatedClu
     assert (after.launch, after.state) == (before.launch, "ready")
 
 
-@pytest.mark.long
 async def test_new_generation_does_not_pass_for_a_restart(cluster: TemplatedCluster) -> None:
     before = await cluster.endpoint(GROUP)
     restart, stream = await start_slow(cluster, "restart")
@@ -239,9 +253,8 @@ async def test_new_generation_does_not_pass_for_a_restart(cluster: TemplatedClus
     await assert_recovered(cluster)
 
 
-@pytest.mark.long
 async def test_drain_ends_although_its_node_never_returns(tmp_path: Path) -> None:
-    async with templated(tmp_path, nodes=2, limits=SHORT_LEASE) as cluster:
+    async with templated(tmp_path, nodes=2) as cluster:
         await cluster.apply_groups([GROUP], tp=1, sim=("--sim-fault", "hold:at=20"))
         await cluster.ready(GROUP)
         drain, stream = await start_slow(cluster, "drain", deadline_s=30, below_min=True)

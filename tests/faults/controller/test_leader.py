@@ -14,7 +14,6 @@ from infctl_daemon.engine.sim.model import write_model
 from tests.faults.store.test_certificates import secured
 from tests.support.clients.stream_client import until
 from tests.support.clients.traffic import traffic
-from tests.support.clusters.lenient_timers import SHORT_LEASE
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
 from tests.support.network.certs import HAVE_OPENSSL
 from tests.support.store.etcd import BINARIES
@@ -64,10 +63,10 @@ async def test_rollout_survives_killed_and_frozen_leader(tmp_path: Path) -> None
         assert [len(await cluster.events(f"group.{kind}")) for kind in ("created", "draining", "removed")] == [4, 2, 2]
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 async def test_leader_lease_expires_at_each_step(tmp_path: Path, how: signal.Signals) -> None:
-    async with templated(tmp_path, nodes=3, replicas=2, limits=SHORT_LEASE) as cluster:
+    async with templated(tmp_path, nodes=3, replicas=2) as cluster:
         async with traffic(cluster.url, 5) as load:
             await cluster.apply_pool(2, cluster.template("--sim-decode-seconds", "0.01"))
             for step in (1, 2):

@@ -12,12 +12,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.stream_client import body, until, watch
-from tests.support.clusters.lenient_timers import SHORT_LEASE
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, templated
 from tests.support.doctor import wait_for_finding, wait_until_clean
 from tests.support.store.etcd import BINARIES
 
-pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),
+]
 
 MAX_WAIT_S = 3.0  # below the 5 s for which a gateway suspects its own network
 
@@ -42,9 +45,9 @@ async def kill_two_nodes(cluster: TemplatedCluster) -> list[str]:
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("replacements", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.parametrize("replacements", [1, 2])
 async def test_groups_are_replaced_and_requests_do_not_wait(tmp_path: Path, replacements: int) -> None:
-    async with templated(tmp_path, nodes=4, replicas=4, max_per_node=2, limits=SHORT_LEASE) as cluster:
+    async with templated(tmp_path, nodes=4, replicas=4, max_per_node=2) as cluster:
         nodes = await kill_two_nodes(cluster)
         requests = []
         for _ in range(30):  # until after the leases have expired

@@ -13,7 +13,11 @@ from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
 from tests.support.store.etcd import BINARIES
 
-pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),
+]
 
 HOLD = ("--sim-fault", "hold:at=20")
 
@@ -71,7 +75,6 @@ async def test_node_drain_waits_for_controller_drain(tmp_path: Path) -> None:
         assert code == 0 and await cluster.endpoint(group) is None, out + err
 
 
-@pytest.mark.long
 async def test_multi_host_group_leaves_drained_member(tmp_path: Path) -> None:
     async with templated(tmp_path, nodes=3) as cluster:
         template = cluster.template(*HOLD, tp=2, drain=Drain(hand_over=0.5))

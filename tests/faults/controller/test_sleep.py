@@ -131,7 +131,7 @@ async def test_an_unknown_name_lists_the_callers_models(cluster):
         assert status == 404 and f'the models are {models}"' in text
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_a_request_for_a_sleeping_pool_outlasts_an_etcd_outage(tmp_path):
     async with templated(tmp_path) as cluster:
         await deploy(cluster, "a", "--min", "0", "--idle", "2s", "--min-stay", "1s")

@@ -104,6 +104,7 @@ async def test_only_unused_downloads_are_removed(cluster):
     assert {path.read_bytes() for path in (cluster.folder / "n2").rglob("own.safetensors")} == {b"needed", b"unused"}
 
 
+@pytest.mark.long
 async def test_deploy_uses_the_hosts_that_can_have_the_weights(cluster):
     shutil.copytree(cluster.folder / "model", cluster.folder / "n2/local")
     await run(cluster, "deploy", "/proc/self/cwd/local", "--engine", "sim", "--replicas", "2", "--detach")

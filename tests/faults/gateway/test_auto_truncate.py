@@ -50,7 +50,7 @@ async def test_auto_truncate(tmp_path):
         assert len(replayed.ids) == CONTEXT - 50 - 2
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 @pytest.mark.parametrize(("prompt_tokens", "step_seconds", "min_tokens"), [(50, 0.02, 204), (1000, 0.8, 1)])
 async def test_takeover_of_truncated_request(tmp_path, prompt_tokens, step_seconds, min_tokens):
     """A prompt that was cut leaves no room for a replay, so its answer ends where it is."""

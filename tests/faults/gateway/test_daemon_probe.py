@@ -75,6 +75,7 @@ async def wait_until_routable(cluster: Cluster, *launches: str, seconds: float) 
     await until(are_routable, seconds, f"only {launches} are routable")
 
 
+@pytest.mark.simulated
 async def test_start_without_etcd_skips_an_ended_launch(tmp_path: Path) -> None:
     async with with_a_stubborn_b(tmp_path) as (cluster, a, b):
         key = await key_of(cluster, "b")
@@ -112,6 +113,7 @@ async def proxy_to(target: str) -> AsyncIterator[Proxy]:
         await proxy.close()
 
 
+@pytest.mark.simulated
 async def test_partitioned_gateway_learns_of_an_ended_launch(tmp_path: Path) -> None:
     async with with_a_stubborn_b(tmp_path) as (cluster, a, b), proxy_to(cluster.etcd.endpoint) as proxy:
         cluster.processes["gateway"].terminate()

@@ -100,6 +100,7 @@ async def test_embedding_pool(tmp_path, subtests):
             assert await cluster.endpoint("c") is None
 
 
+@pytest.mark.simulated
 async def test_cross_encoder_without_the_flag_is_adopted(tmp_path):
     write_encoder(tmp_path, "BertForSequenceClassification")
     async with running(tmp_path, ["a"], tp=1, maxRunning=4, maxQueued=1) as cluster, connect(cluster) as http:
@@ -120,11 +121,12 @@ async def test_cross_encoder_without_the_flag_is_adopted(tmp_path):
         assert sorted(score["index"] for score in response.json()) == list(range(100))
 
 
+@pytest.mark.simulated
 @pytest.mark.parametrize(
     ("architecture", "path", "body", "field"),
     [
         ("BertModel", "/v1/embeddings", TEXTS, "input"),
-        pytest.param("BertForSequenceClassification", "/v1/rerank", QUERY, "documents", marks=pytest.mark.long),
+        ("BertForSequenceClassification", "/v1/rerank", QUERY, "documents"),
     ],
 )
 async def test_keys_limits_and_queue(tmp_path, architecture, path, body, field):
@@ -156,7 +158,7 @@ async def test_keys_limits_and_queue(tmp_path, architecture, path, body, field):
         assert await send_together("free", 4) == [200, 200, 200, 503]
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_batch_is_not_reported_as_orphans(tmp_path):
     flags = ["--is-embedding", "--sim-first-token-seconds=0.2"]
     async with running(tmp_path, ["a"], tp=1, sim=flags, maxRunning=2) as cluster, connect(cluster) as http:
@@ -166,7 +168,7 @@ async def test_batch_is_not_reported_as_orphans(tmp_path):
         assert not await cluster.events("worker.orphans")
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_batch_leaves_a_frozen_engine(tmp_path):
     async with running(tmp_path, tp=1, sim=["--is-embedding"]) as cluster, connect(cluster) as http:
         (await cluster.rank("a", 0)).suspend()
@@ -175,6 +177,7 @@ async def test_batch_leaves_a_frozen_engine(tmp_path):
         await until(lambda: cluster.events("stream.migrating"), 60, "a request was sent again")
 
 
+@pytest.mark.simulated
 async def test_rollout_fails_no_embedding_request(tmp_path):
     async with templated(tmp_path, nodes=1) as cluster, connect(cluster) as http:
         await cluster.apply_pool(1, cluster.template("--is-embedding"))
@@ -186,7 +189,7 @@ async def test_rollout_fails_no_embedding_request(tmp_path):
         assert "probe.failed" not in cluster.log("gateway")
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_same_weights_generate_and_embed(tmp_path):
     async with running(tmp_path, tp=1, own={"b": ["--is-embedding"]}) as cluster, connect(cluster) as http:
         for _ in range(10):

@@ -18,7 +18,7 @@ from tests.support.clusters.one_replica import (
 )
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(300)]
 
 BATCH = {"x-infctl-priority": "batch"}
 INTERACTIVE = {"x-infctl-priority": "interactive"}

@@ -64,7 +64,7 @@ async def test_requests_outlive_crash(tmp_path):
     assert invalid.status == 200 and invalid.error["type"] == "invalid_request"
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_streams_outlive_two_crashes(tmp_path):
     async with one_group(tmp_path) as cluster:
         expected = await watch(cluster.url, body(tokens=400))
@@ -76,7 +76,7 @@ async def test_streams_outlive_two_crashes(tmp_path):
         assert all(any("attempt=3" in comment for comment in seen.comments) for seen in await streams)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_requests_wait_in_a_replaced_gateway_worker(tmp_path):
     async with one_group(tmp_path, wait=3, delay=300) as cluster:
         url, _ = await cluster.spawn_gateway("edge", "edge", [str(BIN / "infctl-gateway"), "--workers", "2"])
@@ -87,6 +87,7 @@ async def test_requests_wait_in_a_replaced_gateway_worker(tmp_path):
         assert "launchWaitSeconds" in (await watch(url, body())).error["message"]
 
 
+@pytest.mark.simulated
 async def test_wait_and_queue_are_bounded(tmp_path):
     async with one_group(tmp_path, wait=6, delay=300, maxRunning=2, maxQueued=1) as cluster:
         url = cluster.url
@@ -104,6 +105,7 @@ async def test_wait_and_queue_are_bounded(tmp_path):
     assert re.search(r"group/a is restarting; expected to serve in about \d+ s", page)
 
 
+@pytest.mark.simulated
 async def test_failed_group_fails_requests(tmp_path):
     async with one_group(tmp_path, attempts=0) as cluster:
         streams = await start_streams(cluster, 1, 1000)
@@ -113,7 +115,7 @@ async def test_failed_group_fails_requests(tmp_path):
     assert refused.status == 503 and "group/a has failed" in refused.error["message"]
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_requests_wait_for_the_replacement_after_a_node_drain(tmp_path):
     """A group that is down is drained at once, before the controller has placed another."""
     async with templated(tmp_path, nodes=2) as cluster:
@@ -158,6 +160,7 @@ async def test_held_gpu_fails_requests(tmp_path):
     assert "no launch is on its way: group/a cannot start" in refused.error["message"]
 
 
+@pytest.mark.simulated
 async def test_poison_spares_others_and_is_remembered(tmp_path):
     async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
         expected = await watch(cluster.url, body(tokens=80))
@@ -177,7 +180,7 @@ async def test_poison_spares_others_and_is_remembered(tmp_path):
         assert "Traceback" not in cluster.log("gateway"), "the last try ended without an attempt"
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_poison_copies_fail_together(tmp_path):
     async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
         expected = await watch(cluster.url, body(tokens=80))
@@ -188,7 +191,7 @@ async def test_poison_copies_fail_together(tmp_path):
         assert_whole(await streams, expected)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_poison_after_unrelated_crash(tmp_path):
     """The others have one mark more than the poison request, and must not be blamed for it."""
     async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
@@ -200,7 +203,7 @@ async def test_poison_after_unrelated_crash(tmp_path):
         assert_whole(await streams, expected)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_restart_and_rollout_without_spare_room(tmp_path):
     async with templated(tmp_path, nodes=1) as cluster:
 
@@ -228,7 +231,7 @@ async def test_restart_and_rollout_without_spare_room(tmp_path):
         assert_whole(await streams, expected)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_serve_outlives_slow_load(tmp_path):
     home = Home(tmp_path)
     with serving(home, "tiny", "--engine", "sim", "--sim-load-seconds", "45", *STEADY):

@@ -9,7 +9,6 @@ import pytest
 from infctl.sdk import AsyncClient
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import body, until, watch
-from tests.support.clusters.lenient_timers import LIMITS
 from tests.support.clusters.one_replica import (
     POISON,
     STEADY,
@@ -23,13 +22,13 @@ from tests.support.clusters.one_replica import (
 )
 from tests.support.clusters.standby import wait_standby
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(500)]
 
 
-@pytest.mark.parametrize("delay", [5, pytest.param(40, marks=pytest.mark.long)])
+@pytest.mark.parametrize("delay", [5, 40])
 async def test_takeover_waits(tmp_path, delay):
     """The longer delay outlasts the resume window and the SDK's timeouts."""
-    async with one_group(tmp_path, delay=delay, limits=LIMITS | {"resumeWindowSeconds": 25}) as cluster:
+    async with one_group(tmp_path, delay=delay, limits={"resumeWindowSeconds": 25}) as cluster:
         other_url, _ = await cluster.spawn_gateway("other", "gw2")
         expected = await watch(cluster.url, body(tokens=120))
         token_ids = []
@@ -68,7 +67,6 @@ async def test_gateway_that_started_without_etcd_waits(tmp_path):
         assert await answer == expected
 
 
-@pytest.mark.long
 async def test_standby_with_deadline_and_poison(tmp_path):
     flags = ("--sim-import-seconds", "16", "--sim-poison-token", str(POISON))
     async with one_group(tmp_path, *flags, standby=True) as cluster:
@@ -83,7 +81,6 @@ async def test_standby_with_deadline_and_poison(tmp_path):
         assert_whole(await streams, expected)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("lost_role", "other_role"), [("prefill", "decode"), ("decode", "prefill")])
 async def test_only_pair(tmp_path, lost_role, other_role):
     async with one_group(tmp_path, groups=()) as cluster:
@@ -100,7 +97,6 @@ async def test_only_pair(tmp_path, lost_role, other_role):
         assert_whole([*await streams, completion], expected)
 
 
-@pytest.mark.long
 async def test_long_prompts(tmp_path):
     write_model(tmp_path / "model", context=131072)
     flags = ("--max-total-tokens", "1000000", "--sim-prefill-rate", "40000")

@@ -14,16 +14,16 @@ from tests.support.clusters.one_replica import (
 )
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize(
     ("groups", "delay", "status"),
     [
         ("ab", 4, 200),
-        pytest.param("a", 4, 200, marks=pytest.mark.long),
-        pytest.param("abcd", 4, 200, marks=pytest.mark.long),
-        pytest.param("ab", 300, 503, marks=pytest.mark.long),
+        ("a", 4, 200),
+        ("abcd", 4, 200),
+        ("ab", 300, 503),
     ],
 )
 async def test_a_chat_and_a_completion_arrive_as_all_engines_die(tmp_path, groups, delay, status):

@@ -1,12 +1,14 @@
 """A conversation whose last response was lost with its gateway."""
 
 import httpx
+import pytest
 
 from tests.support.clients.frames import aiter_frames
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
 
+@pytest.mark.simulated
 async def test_next_turn_gets_previous_response_not_found(tmp_path):
     async with running(tmp_path, ["a"], tp=1) as cluster, httpx.AsyncClient(trust_env=False, timeout=60) as http:
         owner_url, _ = await cluster.spawn_gateway("owner", "gw2")

@@ -16,7 +16,12 @@ from tests.support.clusters.moves import ENDLESS, PROMPT, RATE, SIM, STOPPED, co
 from tests.support.clusters.stream_intents import migrate_stream
 from tests.support.inputs.images import image, picture, text, user
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 STAYS_DOWN = {"firstDelaySeconds": 300, "maxDelaySeconds": 300}
 KINDS = {
     "grammar and seed": {"regex": "[a-z ]+", "temperature": 1.0, "seed": 7},
@@ -125,7 +130,7 @@ async def test_a_drain_hands_over_in_time_and_an_undrain_calls_it_off(tmp_path):
         assert count_moves(seen) == 0
 
 
-@pytest.mark.parametrize("gateways", [pytest.param(1, marks=pytest.mark.long), 2])
+@pytest.mark.parametrize("gateways", [1, 2])
 async def test_survivors_keep_serving_and_compute_a_shared_prefix_once(tmp_path, gateways):
     async with moving(tmp_path, restart=STAYS_DOWN) as moves:
         cluster = moves.cluster
@@ -231,7 +236,7 @@ async def test_a_move_waits_for_kv_memory_and_holds_up_no_request(tmp_path):
         assert (await outcome()).outcome == "migrated"
 
 
-@pytest.mark.parametrize("to", ["", pytest.param("b", marks=pytest.mark.long)])
+@pytest.mark.parametrize("to", ["", "b"])
 async def test_a_stalled_stream_takes_the_first_group_with_room(tmp_path, to):
     async with moving(tmp_path, groups="abc", maxRunning=1) as moves:
         for group in "bc":

@@ -1,14 +1,16 @@
 """Whole nodes die, and their workers stay in etcd until their leases end."""
 
 import asyncio
+import contextlib
 
 import httpx
+import psutil
 import pytest
 
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 SIM = ("--sim-decode-seconds", "0.05")
 DOOMED_GROUPS = tuple("abcdefgh")  # one per GPU: more than a request has migrations, or a render has tries
@@ -45,7 +47,8 @@ async def test_a_stream_and_a_new_chat_reach_the_survivor(tmp_path, dead_nodes, 
         )
         await until(lambda: len(interrupted.ids) >= 10, 20, "ten tokens")
         for process in (*daemons, *engines):
-            process.kill()
+            with contextlib.suppress(psutil.NoSuchProcess):  # a rank dies with its parent
+                process.kill()
         response = await client.post("/v1/chat/completions", json=CHAT)
         uninterrupted, _, _ = await streams
 

@@ -5,7 +5,7 @@ import pytest
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 
 async def test_pair_canary_tells_rounding_from_damage(tmp_path):

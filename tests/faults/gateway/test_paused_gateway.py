@@ -8,7 +8,7 @@ import pytest
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 
 async def test_request_gets_the_group_that_started_during_the_pause(tmp_path):

@@ -66,7 +66,7 @@ async def wait_for_crashes(cluster, count):
     await until(has_crashed, 120, f"{count} crashes")
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
     """It gives up sooner than an engine restarts, and sends the request again to the other gateway."""
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
@@ -107,7 +107,7 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         cleared.cancel()
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_only_replica_outlasts_two_poison_requests(tmp_path):
     """Their eight crashes are more than the restart budget allows. The second crashes it only once per try."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}
@@ -123,7 +123,7 @@ async def test_only_replica_outlasts_two_poison_requests(tmp_path):
         await wait_until_clean(cluster)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_suspect_waits_for_the_group_that_it_has_failed(tmp_path):
     """Its third crash uses up one group's restart budget. A fourth on the other would fail the whole pool."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1}
@@ -133,7 +133,7 @@ async def test_suspect_waits_for_the_group_that_it_has_failed(tmp_path):
         assert sorted(crashes.values()) == [1, 3]
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_suspect_is_not_tried_while_etcd_is_down(tmp_path):
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
         first_try = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
@@ -150,7 +150,7 @@ async def test_suspect_is_not_tried_while_etcd_is_down(tmp_path):
         assert (await second_try).error["type"] == "poison"
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_request_that_hangs_engines_is_refused_in_the_end(tmp_path):
     sim = ("--sim-prefill-rate", "20", "--chunked-prefill-size", "-1")
     health = {"hangSeconds": 14, "warmup": False}
@@ -163,6 +163,7 @@ async def test_request_that_hangs_engines_is_refused_in_the_end(tmp_path):
         assert "is refused until" in (await watch(cluster.url, request)).error["message"]
 
 
+@pytest.mark.simulated
 async def test_stream_whose_engines_are_killed_is_not_poison(tmp_path):
     async with running(tmp_path, ("a",), tp=1, sim=("--sim-decode-seconds", "0.2"), **FAST_RESTART) as cluster:
         seen = Seen()

@@ -61,7 +61,8 @@ async def wait_until_ready(cluster: Cluster) -> dict[str, object]:
     return readiness
 
 
-@pytest.mark.parametrize("how", ["frozen", pytest.param("stopped", marks=pytest.mark.long)])
+@pytest.mark.simulated
+@pytest.mark.parametrize("how", ["frozen", "stopped"])
 async def test_start_without_etcd_serves_from_the_snapshot(tmp_path: Path, how: str) -> None:
     async with running(tmp_path, ("a", "b"), sim=FAST, **FAST_RESTART) as cluster:
         a, b = await cluster.ready("a", "b")

@@ -16,7 +16,7 @@ from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.monitoring.scrape import scrape
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.asyncio(loop_scope="module")]
 
 HANG_SECONDS = 14
 PREFILL_RATE = 200  # prompt tokens a second

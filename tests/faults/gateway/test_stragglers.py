@@ -12,7 +12,7 @@ from infctl.view.dashboard.alerts import alerts
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(300)]
 
 ENDLESS = 20_000
 

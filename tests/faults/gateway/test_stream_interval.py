@@ -8,7 +8,12 @@ import pytest_asyncio
 from tests.support.clients.stream_client import body, watch
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 ENGINE_ARGS = ("--stream-interval", "100", "--sim-decode-seconds", "0.05")
 TOKENS = 210
@@ -20,7 +25,7 @@ async def cluster(tmp_path_factory):
         yield cluster
 
 
-@pytest.mark.parametrize("streams", [pytest.param(1, marks=pytest.mark.long), 10])
+@pytest.mark.parametrize("streams", [1, 10])
 async def test_silence_between_frames_moves_no_stream(cluster, streams):
     async def stream_after(delay):
         await asyncio.sleep(delay)
@@ -37,7 +42,7 @@ async def test_silence_between_frames_moves_no_stream(cluster, streams):
     ("group", "fault"),
     [
         ("hung-rank", "slow:factor=10000"),
-        pytest.param("frozen-detokenizer", "freeze:rank=detokenizer", marks=pytest.mark.long),
+        ("frozen-detokenizer", "freeze:rank=detokenizer"),
     ],
 )
 async def test_stream_leaves_an_engine_that_stalls_between_frames(cluster, group, fault):

@@ -47,8 +47,8 @@ async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector):
 @pytest.mark.parametrize(
     "window",
     [
-        pytest.param(windows.a_frozen_transfer_moves_to_another_source, marks=pytest.mark.long),
-        pytest.param(windows.a_cut_transfer_moves_to_another_source, marks=pytest.mark.long),
+        pytest.param(windows.a_frozen_transfer_moves_to_another_source, marks=pytest.mark.simulated),
+        pytest.param(windows.a_cut_transfer_moves_to_another_source, marks=pytest.mark.simulated),
         windows.a_client_that_leaves_frees_both_workers,
         windows.too_little_deadline_is_refused_unless_the_prompt_is_cached,
         windows.a_new_pair_with_wrong_answers_gets_no_requests,
@@ -68,7 +68,7 @@ async def test_pairs_with_a_kv_store(tmp_path_factory, collector):
         await windows.a_dead_prefill_workers_kv_comes_from_the_store(cluster)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_halves_span_hosts_and_a_unified_group_takes_over(tmp_path_factory):
     async with windows.paired(tmp_path_factory.mktemp("hosts"), Engine.SIM, spanning=True) as cluster:
         await windows.a_unified_group_takes_over_from_halves_on_two_hosts(cluster)

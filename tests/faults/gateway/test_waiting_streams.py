@@ -119,7 +119,7 @@ async def test_a_request_is_shed_with_all_its_choices(pool):
     await pool.finish(streams)
 
 
-@pytest.mark.parametrize("seconds", [0, pytest.param(12, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seconds", [0, pytest.param(12, marks=pytest.mark.simulated)])
 async def test_session_stays_until_its_queue_is_full(pool, seconds):
     engines = [await pool.add(max_queued=3) for _ in range(2)]
     streams = await pool.send(4, session="chat")

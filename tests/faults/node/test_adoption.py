@@ -64,8 +64,8 @@ async def restart_daemon(cluster: Cluster, number: signal.Signals = signal.SIGKI
     cluster.noded.start(stop_groups=False)
 
 
-async def test_next_daemon_reports_an_end_that_etcd_missed(long_lease: Cluster) -> None:
-    cluster = long_lease
+@pytest.mark.simulated
+async def test_next_daemon_reports_an_end_that_etcd_missed(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(tp=1))
     first = await cluster.ready()
     cluster.etcd.kill()
@@ -87,8 +87,8 @@ async def test_next_daemon_reports_an_end_that_etcd_missed(long_lease: Cluster) 
     assert await cluster.store.get(cluster.keys.endpoint("a")) is None
 
 
-async def test_adopted_launch_reports_its_own_spec(long_lease: Cluster) -> None:
-    cluster = long_lease
+@pytest.mark.simulated
+async def test_adopted_launch_reports_its_own_spec(cluster: Cluster) -> None:
     old = cluster.spec(template_hash="old")
     new = cluster.spec(template_hash="new", max_queued=9)
     await cluster.put(cluster.keys.controller_pause, ControllerPause())  # it would remove a replica without a template
@@ -115,7 +115,7 @@ async def test_adopted_launch_reports_its_own_spec(long_lease: Cluster) -> None:
     await until(up_to_date, 60, "the next launch reports the new spec")
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.simulated)])
 async def test_quick_restart_keeps_generation_and_lease(long_lease: Cluster, number: signal.Signals) -> None:
     cluster = long_lease
     await cluster.apply(cluster.spec())
@@ -156,6 +156,7 @@ async def _is_logged(cluster: Cluster, text: str) -> bool:
     return text in cluster.noded.log.read_text()
 
 
+@pytest.mark.simulated
 async def test_expired_lease_raises_generation(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -172,6 +173,7 @@ async def test_expired_lease_raises_generation(cluster: Cluster) -> None:
     assert (await cluster.store.range(cluster.keys.faults)).kvs == ()
 
 
+@pytest.mark.simulated
 async def test_rank_death_during_downtime_is_reported(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -215,6 +217,7 @@ async def test_launch_death_during_downtime_is_cleaned_up(cluster: Cluster) -> N
     await cluster.nothing_left(before, SWEPT_S)
 
 
+@pytest.mark.simulated
 async def test_adopted_launch_is_supervised_without_store(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -236,6 +239,7 @@ async def test_adopted_launch_is_supervised_without_store(cluster: Cluster) -> N
     await cluster.ready(not_launch=first.launch)
 
 
+@pytest.mark.simulated
 async def test_group_deleted_during_downtime_is_stopped(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     await cluster.ready()
@@ -247,6 +251,7 @@ async def test_group_deleted_during_downtime_is_stopped(cluster: Cluster) -> Non
     await cluster.nothing_left(before, 30.0)
 
 
+@pytest.mark.simulated
 async def test_launch_of_earlier_boot_is_reported(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -264,6 +269,7 @@ async def test_launch_of_earlier_boot_is_reported(cluster: Cluster) -> None:
     await cluster.nothing_left(before, SWEPT_S)
 
 
+@pytest.mark.simulated
 async def test_duplicate_node_name_waits_for_lease(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -292,10 +298,13 @@ async def _has_logged(noded: object, text: str) -> bool:
     return text in noded.log.read_text()  # type: ignore[attr-defined]
 
 
-CRASH_POINTS = ["claim", "claimed", "spawn", "spawned", "recorded", "checked", "published"]
+def simulated(*points: str) -> list:
+    return [pytest.param(point, marks=pytest.mark.simulated) for point in points]
 
 
-@pytest.mark.parametrize("point", CRASH_POINTS)
+@pytest.mark.parametrize(
+    "point", ["spawned", *simulated("claim", "claimed", "spawn", "recorded", "checked", "published")]
+)
 async def test_daemon_crash_during_start_leaves_one_launch(unstarted: Cluster, point: str) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at=point)
@@ -309,6 +318,7 @@ async def test_daemon_crash_during_start_leaves_one_launch(unstarted: Cluster, p
     )
 
 
+@pytest.mark.simulated
 async def test_group_deleted_before_its_spawn_leaves_no_status(unstarted: Cluster) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="spawn")
@@ -321,6 +331,7 @@ async def test_group_deleted_before_its_spawn_leaves_no_status(unstarted: Cluste
     assert await cluster.store.get(cluster.keys.group_status("a")) is None
 
 
+@pytest.mark.simulated
 async def test_spawn_request_of_killed_daemon_is_removed(unstarted: Cluster, tmp_path: Path) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="spawn")
@@ -338,11 +349,11 @@ async def test_spawn_request_of_killed_daemon_is_removed(unstarted: Cluster, tmp
         assert {path.name.partition(".")[0] for path in folder.iterdir()} == {"of-another-daemon"}
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_path: Path) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="recorded")
-    slow = ["--sim-load-seconds", "6"]
+    slow = ["--sim-load-seconds", "120"]
     await cluster.apply(cluster.spec(engine_args=slow))
     assert await cluster.noded.ended(40.0) == -signal.SIGKILL
     port = cluster.noded.known("a").port
@@ -354,7 +365,7 @@ async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_
         await until(lambda: _has_logged(other, f"port {port} is taken"), 30, "the other daemon sees whose it is")
         (launch,) = _find_launches(cluster.noded.folder)
         cluster.noded.start(stop_groups=False)
-        assert (await cluster.ready()).launch == launch
+        assert (await cluster.ready(seconds=150)).launch == launch
     finally:
         await cluster.delete("b")
         other.signal(signal.SIGTERM)
@@ -362,7 +373,7 @@ async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_
         await other.close()
 
 
-@pytest.mark.parametrize("point", ["kill", "killed", "fault"])
+@pytest.mark.parametrize("point", ["killed", *simulated("kill", "fault")])
 async def test_daemon_crash_during_kill_is_recovered(unstarted: Cluster, point: str) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at=point)
@@ -378,6 +389,7 @@ async def test_daemon_crash_during_kill_is_recovered(unstarted: Cluster, point: 
     assert (await cluster.fault(first.launch)).launch == first.launch
 
 
+@pytest.mark.simulated
 async def test_key_file_is_removed_before_record(unstarted: Cluster) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="swept")

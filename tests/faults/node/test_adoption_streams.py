@@ -11,17 +11,15 @@ import pytest
 
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
-from tests.support.clusters.lenient_timers import LIMITS, SHORT_LEASE, lenient_timers
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 SLOW = ("--sim-decode-seconds", "0.05")
 
 
 @pytest.mark.parametrize("away", [0.0, 13.0], ids=["back at once", "away for longer than its lease"])
 async def test_daemon_restart_leaves_streams_alone(tmp_path: Path, away: float) -> None:
-    timers = lenient_timers(tmp_path, SHORT_LEASE if away else LIMITS)  # a slow restart must not outlast the lease
-    async with running(tmp_path, groups=("a",), sim=SLOW, stops_groups=False, **timers) as cluster:
+    async with running(tmp_path, groups=("a",), sim=SLOW, stops_groups=False) as cluster:
         (before,) = await cluster.ready("a")
         outputs = [Seen() for _ in range(6)]
         tokens = 120 if not away else 400

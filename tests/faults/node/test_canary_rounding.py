@@ -9,17 +9,17 @@ import pytest
 from infctl.store.codec import decode
 from infctl.store.records.cluster import KnownAnswer
 from tests.faults.node.test_health import FAST, ask, generation, health_steps, inject_fault
-from tests.support.clusters.noded import CALM, node_cluster, until
+from tests.support.clusters.noded import node_cluster, until
 from tests.support.network.net import free_ports
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 EIGHT_RANKS = ("--attn-dp-size", "8")
 
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with node_cluster(tmp_path, limits=CALM | {"loadsPollSeconds": 0.05}) as cluster:
+    async with node_cluster(tmp_path, limits={"loadsPollSeconds": 0.05}) as cluster:  # fewer tokens between canaries
         yield cluster
 
 

@@ -1,24 +1,15 @@
 """Intents work when the operator's clock and the daemon's disagree, and still expire."""
 
-import asyncio
-import sys
-
 import pytest
 
 from infctl.store.codec import encode
 from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms
+from tests.simulation.system import clocks
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults]
-SLOW_CLOCK = """
-import time, types
-from infctl.store import stamp
-stamp.time = types.SimpleNamespace(time=lambda: time.time() - 900)
-from infctl.cli.entry import main
-main()
-"""
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 
 
 async def test_intents_are_timed_by_etcd(tmp_path):
@@ -36,7 +27,7 @@ async def test_intents_are_timed_by_etcd(tmp_path):
             await until(lambda: cluster.read_record(key, IntentStatus), 30, "the daemon answers")
         ).state == "expired"
 
-        arguments = ["drain", "group/a", "--yes", "--allow-below-min"]
-        cli = await asyncio.create_subprocess_exec(sys.executable, "-c", SLOW_CLOCK, *arguments, env=cluster.env)
-        assert await asyncio.wait_for(cli.wait(), 120) == 0
+        clocks.offsets["test"] = -900  # the operator's host
+        code, out, err = await cluster.cli("drain", "group/a", "--yes", "--allow-below-min")
+        assert code == 0, out + err
         assert await cluster.endpoint("a") is None

@@ -60,6 +60,7 @@ async def test_full_disk_costs_no_engine_and_no_restart_budget(tmp_path: Path) -
         await wait_until_clean(cluster)
 
 
+@pytest.mark.simulated
 async def test_restarted_daemon_notices_a_new_environment_and_address(tmp_path: Path) -> None:
     async with running(tmp_path, ["a"], tp=1, standby=True) as cluster:
         (endpoint,) = await cluster.ready("a")

@@ -3,14 +3,14 @@
 import pytest
 
 from tests.support.clients.readapi import address
-from tests.support.clusters.noded import CALM, node_cluster, until
+from tests.support.clusters.noded import node_cluster, until
 from tests.support.monitoring.scrape import scrape
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 
 async def test_deleted_group_leaves_no_series_or_restarts(tmp_path):
-    async with node_cluster(tmp_path, limits=CALM) as cluster:
+    async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec())
         first = await cluster.ready()
         api = await address(cluster.store, cluster.keys)

@@ -14,14 +14,17 @@ from infctl.store.codec import decode
 from infctl.store.records.intents import Intent, IntentStatus
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
-from tests.support.clusters.lenient_timers import lenient_timers
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 TOKEN_S = 0.02
 SIM = ("--sim-decode-seconds", str(TOKEN_S), "--sim-load-seconds", "0.1")
 SPEC = {
-    "restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000},
     "drain": {"handOverSeconds": 2.0, "deadlineSeconds": 60.0, "killGraceSeconds": 2.0},
 }
 STREAMS = 20
@@ -30,7 +33,7 @@ STREAMS = 20
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, ("a", "b", "c"), tp=1, sim=SIM, **lenient_timers(folder), **SPEC) as cluster:
+    async with running(folder, ("a", "b", "c"), tp=1, sim=SIM, **SPEC) as cluster:
         yield cluster
 
 
@@ -133,7 +136,6 @@ async def is_handed_over(cluster: Cluster) -> bool:
     return endpoint is not None and endpoint.hand_over_at != ""
 
 
-@pytest.mark.long
 async def test_stream_migrates_once_a_group_returns(cluster: Cluster) -> None:
     """`b` and `c` are stopped while `a` hands over; the stream stays, and leaves when one of them is back."""
     for group in ("b", "c"):

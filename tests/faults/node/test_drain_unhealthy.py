@@ -22,7 +22,7 @@ from infctl.store.records.intents import Hold
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 SIM = ("--sim-decode-seconds", "0.02", "--sim-load-seconds", "0.1")
 

@@ -1,4 +1,4 @@
-"""Drain, undrain and restart on real processes: what clients and operators see, and what is left behind."""
+"""Drain, undrain and restart: what clients and operators see, and what is left behind."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from infctl.store.records.intents import Disruptions, Hold, Intent, IntentStatus
 from infctl.store.stamp import now_ms
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
-from tests.support.clusters.lenient_timers import SHORT_LEASE, lenient_timers
+from tests.support.clusters.lenient_timers import LIMITS, lenient_timers, unless_simulated
 from tests.support.clusters.stream_records import recorded
 from tests.support.processes.command import DEFAULT_SIGINT
 
@@ -38,7 +38,7 @@ ENDLESS = 20_000
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Two groups, either of which may go."""
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder, SHORT_LEASE), **QUICK) as cluster:
+    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder, unless_simulated(LIMITS)), **QUICK) as cluster:
         yield cluster
 
 
@@ -137,6 +137,7 @@ async def test_drained_group_stays_stopped_until_undrain(cluster: Cluster) -> No
     assert (await cluster.cli("undrain", "group/a"))[:2] == (0, "group/a is not drained\n")
 
 
+@pytest.mark.simulated
 async def test_drain_finishes_streams_and_stops_routing(cluster: Cluster) -> None:
     (launch,) = [e.launch for e in await cluster.ready("a")]
     tokens = await cluster.outlasts(3, TOKEN_S)
@@ -163,9 +164,9 @@ async def test_drain_finishes_streams_and_stops_routing(cluster: Cluster) -> Non
     assert [f.reason for f in await cluster.faults() if f.launch == launch] == ["drained"]
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_drain_deadline_cuts_stream(tmp_path: Path) -> None:
-    async with running(tmp_path, ["a"], tp=1, sim=SIM, **QUICK) as cluster:
+    async with running(tmp_path, ["a"], tp=1, sim=SIM) as cluster:
         before = cluster.footprint("a")
         _, task = await start_stream(cluster, ENDLESS)
         began = time.monotonic()
@@ -199,6 +200,7 @@ async def test_drain_deadline_migrates_stream(cluster: Cluster) -> None:
     await asyncio.gather(task, return_exceptions=True)
 
 
+@pytest.mark.simulated
 async def test_undrain_during_drain_loses_nothing(cluster: Cluster) -> None:
     (before,) = await cluster.ready("a")
     tokens = await cluster.outlasts(4, TOKEN_S)
@@ -229,6 +231,7 @@ async def test_undrain_during_drain_loses_nothing(cluster: Cluster) -> None:
     await cluster.ready("a", above=before.generation)
 
 
+@pytest.mark.simulated
 async def test_drain_waits_for_min_ready(cluster: Cluster) -> None:
     pool = PoolSpec(name="tiny", model="tiny", min_ready=2)
     await cluster.store.put(cluster.keys.pool_spec("tiny"), encode(pool))
@@ -261,6 +264,7 @@ async def test_drain_waits_for_min_ready(cluster: Cluster) -> None:
     await cluster.nothing_left(engine, 0.5)
 
 
+@pytest.mark.simulated
 async def test_frozen_gateway_delays_drain_until_lease_expires(cluster: Cluster) -> None:
     """Asked from here: a command line may take longer to start than the lease lives."""
     cluster.processes["gateway"].send_signal(signal.SIGSTOP)
@@ -349,6 +353,7 @@ async def test_node_drain_and_undrain(cluster: Cluster) -> None:
     assert kv is not None and not decode(NodeSpec, kv.value).cordoned
 
 
+@pytest.mark.simulated
 async def test_cordon_blocks_new_groups_but_not_relaunches(cluster: Cluster) -> None:
     (before,) = await cluster.ready("a")
     assert (await cluster.cli("cordon", "node/n1", "-m", "fan"))[:2] == (0, "node/n1 cordoned\n")
@@ -391,6 +396,7 @@ async def test_restart_with_and_without_drain(cluster: Cluster) -> None:
     assert finished.done and len(finished.ids) == tokens and finished.broken == []
 
 
+@pytest.mark.simulated
 async def test_a_restart_clears_failed(tmp_path: Path) -> None:
     one_attempt = {"restart": {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1, "retryFailed": False}}
     async with running(tmp_path, ["a"], tp=1, sim=SIM, **one_attempt) as cluster:
@@ -435,7 +441,7 @@ async def test_ctrl_c_detaches_from_drain(cluster: Cluster) -> None:
     await until(is_drained, 30, "it is drained all the same")
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_restart_of_several_groups_keeps_age(cluster: Cluster) -> None:
     async def read_age_and_restarts() -> list[tuple[str, int]]:
         items = json.loads((await cluster.cli("get", "group/a", "group/b", "-o", "json"))[1])["items"]

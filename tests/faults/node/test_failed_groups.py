@@ -16,12 +16,12 @@ from infctl.store.stamp import ms_of, now_ms
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.loopback_hosts import hosts_cluster
-from tests.support.clusters.noded import CALM, Noded, killed, node_cluster
+from tests.support.clusters.noded import Noded, killed, node_cluster
 from tests.support.clusters.serve import Home, serving
 from tests.support.clusters.templated import templated
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.asyncio]
 
 
 async def cut_power(daemon: Noded) -> None:
@@ -37,7 +37,7 @@ def seconds_to_retry(status: GroupStatus) -> float:
     return (ms_of(status.retry_at) - now_ms()) / 1000
 
 
-@pytest.mark.parametrize("nodes", [2, pytest.param(4, marks=pytest.mark.long)])
+@pytest.mark.parametrize("nodes", [2, 4])
 async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes: int) -> None:
     async with templated(tmp_path, nodes, replicas=2) as cluster:
         before = await cluster.groups()
@@ -61,9 +61,8 @@ async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes:
         await wait_until_clean(cluster)
 
 
-@pytest.mark.long
 async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -> None:
-    async with hosts_cluster(tmp_path, ("a", "b"), lease=60, stallSeconds=10, probeSeconds=5) as cluster:
+    async with hosts_cluster(tmp_path, ("a", "b")) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b")))
         first = await cluster.ready("g")
         await cut_power(cluster.noded)
@@ -80,7 +79,7 @@ async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -
 
 
 async def test_poison_verdict_revives_a_group_that_is_not_retried(tmp_path: Path) -> None:
-    async with node_cluster(tmp_path, limits=CALM) as cluster:
+    async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec(tp=1, restart=Restart(first_delay=0.1, attempts=0, retry_failed=False)))
         launch = (await cluster.ready()).launch
         await cluster.status(phase="ready")
@@ -92,9 +91,8 @@ async def test_poison_verdict_revives_a_group_that_is_not_retried(tmp_path: Path
         await cluster.ready(not_launch=launch)
 
 
-@pytest.mark.long
 async def test_retry_waits_while_the_node_is_cordoned(tmp_path: Path) -> None:
-    async with node_cluster(tmp_path, limits=CALM) as cluster:
+    async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec(tp=1, restart=Restart(attempts=0)))
         launch = (await cluster.ready()).launch
         await cluster.status(phase="ready")
@@ -106,7 +104,6 @@ async def test_retry_waits_while_the_node_is_cordoned(tmp_path: Path) -> None:
         await cluster.ready(not_launch=launch)
 
 
-@pytest.mark.long
 async def test_serve_outlasts_a_lost_mount(tmp_path: Path) -> None:
     home = Home(tmp_path)
     model = tmp_path / "model"

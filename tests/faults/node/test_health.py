@@ -21,6 +21,7 @@ from infctl.store.codec import decode
 from infctl.store.records.cluster import Condition, EndpointRecord, GroupStatus, Restart, Secret
 from infctl_daemon.engine.argv import MARK
 from infctl_daemon.proc import procfs
+from tests.support.clusters.lenient_timers import unless_simulated
 from tests.support.clusters.noded import Cluster, node_cluster, until
 from tests.support.monitoring.log_file import whole_lines
 from tests.support.network.net import free_ports
@@ -33,7 +34,7 @@ FAST = ["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.01"]
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     async with node_cluster(tmp_path, start=False) as cluster:
-        cluster.noded.limits |= {"loadsPollSeconds": 0.2}  # and with it the canary every three seconds
+        cluster.noded.limits |= unless_simulated({"loadsPollSeconds": 0.2})  # and the canary every three seconds
         cluster.noded.start()
         yield cluster
 
@@ -106,6 +107,7 @@ async def test_wrong_answers_stop_routing_then_end_launch(
     assert second.generation == first.generation + 1
 
 
+@pytest.mark.simulated
 async def test_silent_canaries_mark_suspect_without_kill(cluster: Cluster) -> None:
     """A frozen detokenizer: the scheduler moves on, and no answer comes out."""
     await cluster.apply(cluster.spec())
@@ -120,7 +122,7 @@ async def test_silent_canaries_mark_suspect_without_kill(cluster: Cluster) -> No
         wanted = {"Ready": ("False", Reason.CANARY_SILENT), "Live": ("True", Reason.ANSWERS)}
         return status if reasons.items() >= wanted.items() and status.kill_at else None
 
-    assert (await until(read_silent_status, why="not ready, but live, and with a deadline")).launch == first.launch
+    assert (await until(read_silent_status, 120, "not ready, but live, and with a deadline")).launch == first.launch
     suspect = await wait_for_endpoint(cluster, "suspect")
     assert (suspect.launch, suspect.generation) == (first.launch, first.generation)
     await asyncio.sleep(4.0)
@@ -173,6 +175,7 @@ async def test_shed_canaries_are_no_fault(cluster: Cluster) -> None:
     await asyncio.gather(*streams, return_exceptions=True)
 
 
+@pytest.mark.simulated
 async def test_crash_loop_fails_until_spec_changes(cluster: Cluster) -> None:
     restart = Restart(first_delay=0.1, max_delay=0.2, attempts=2, load_deadline=30.0, canary_deadline=20.0)
     await cluster.apply(cluster.spec(restart=restart, max_running=3))
@@ -198,6 +201,7 @@ async def test_crash_loop_fails_until_spec_changes(cluster: Cluster) -> None:
     assert (await cluster.status(phase="ready")).hint == ""
 
 
+@pytest.mark.simulated
 async def test_missing_model_is_given_up(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(model_path="/nonexistent/model"))
     failed = await cluster.status(phase="failed", reason="model-missing", seconds=30.0)
@@ -217,6 +221,7 @@ async def is_cleaned_up(cluster: Cluster) -> bool:
     return not (any(kvs) or ranks or list(run.glob("keys/*")) or procfs.find_by_env(MARK, status.launch))
 
 
+@pytest.mark.simulated
 async def test_unrequested_exit_0_is_a_crash(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()

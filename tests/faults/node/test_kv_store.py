@@ -122,7 +122,7 @@ async def test_replay_reuses_blocks_and_orphan_is_swept(shared):
     assert (await watch(cluster.url, request, group="a")).cached == STORED
 
 
-@pytest.mark.long  # it waits for the periodic canary
+@pytest.mark.simulated
 async def test_wrong_answers_drop_blocks(shared):
     cluster, path, faults = shared
     await cluster.healthy("a", "b")
@@ -154,8 +154,9 @@ async def test_a_changed_option_makes_groups_outdated(shared):
     assert await is_outdated()
 
 
+@pytest.mark.simulated
 async def test_members_use_store_from_plan(tmp_path):
-    async with hosts_cluster(tmp_path, "ab", lease=30.0) as cluster:
+    async with hosts_cluster(tmp_path, "ab") as cluster:
         pool = PoolSpec(name="p", model="tiny", kv_store=KvStore(path=str(tmp_path)))
         await cluster.store.put(cluster.keys.pool_spec("p"), encode(pool))
         await cluster.store.put(cluster.keys.group_spec("g"), encode(cluster.spread(over="ab")))

@@ -40,6 +40,7 @@ async def read_answer_events(cluster: Cluster) -> list[EventRecord]:
     return [e for e in records if e.kind.startswith("answer.")]
 
 
+@pytest.mark.simulated
 async def test_canary_quorum_outvotes_wrong_first_group(cluster: Cluster) -> None:
     bad = group(cluster, "a", "--sim-fault", "wrong_token")
     await cluster.apply(bad)
@@ -76,6 +77,7 @@ async def test_canary_quorum_outvotes_wrong_first_group(cluster: Cluster) -> Non
     assert {e.subject for e in events} == {"pool/p"}
 
 
+@pytest.mark.simulated
 async def test_unstartable_spec_is_explained(cluster: Cluster) -> None:
     hosts = [Host(node="n1"), Host(node="n2")]
     await cluster.apply(cluster.spec(name="wide", hosts=hosts))
@@ -96,6 +98,7 @@ async def test_unstartable_spec_is_explained(cluster: Cluster) -> None:
     await cluster.ready("wide", seconds=START_TIMEOUT)
 
 
+@pytest.mark.simulated
 async def test_engine_gets_its_gpus_and_all_ranks(cluster: Cluster) -> None:
     uuids = [f"GPU-0000000{i}-0000-0000-0000-000000000000" for i in range(4)]
     await cluster.apply(cluster.spec(tp=2, pp=2, hosts=[Host(node="n1", gpus=uuids)]))
@@ -107,6 +110,7 @@ async def test_engine_gets_its_gpus_and_all_ranks(cluster: Cluster) -> None:
     assert b"CUDA_DEVICE_ORDER=PCI_BUS_ID" in environ
 
 
+@pytest.mark.simulated
 async def test_rendezvous_port_changes_per_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(tp=2))
     first = await cluster.ready(seconds=START_TIMEOUT)

@@ -18,13 +18,13 @@ from infctl_daemon.engine.identity import identify
 from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
 from tests.support.clusters.noded import QUICK, until
 
-pytestmark = [pytest.mark.faults]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 LAUNCH = "g-aaaaaaaa"
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Hosts]:
-    async with hosts_cluster(tmp_path, ("a",), lease=3.0) as cluster:
+    async with hosts_cluster(tmp_path, ("a",)) as cluster:
         yield cluster
 
 
@@ -108,7 +108,7 @@ async def test_member_supervises_while_etcd_is_frozen(cluster: Hosts) -> None:
     daemon = cluster.daemons["a"]
     cluster.etcd.freeze()
     try:
-        await asyncio.sleep(5.0)  # longer than the lease
+        await asyncio.sleep(12.0)  # longer than the lease
         assert daemon.living("g")
         os.kill(daemon.rank("g"), signal.SIGKILL)
         await cluster.gone("g", 5.0)

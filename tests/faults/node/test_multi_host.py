@@ -24,7 +24,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Hosts]:
         yield cluster
 
 
-@pytest.mark.parametrize("host", ["a", "c"], ids=["owner", "member"])
+@pytest.mark.parametrize("host", [pytest.param("a", marks=pytest.mark.simulated), "c"], ids=["owner", "member"])
 async def test_dead_rank_relaunches_on_all_hosts(cluster: Hosts, host: str) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
@@ -47,6 +47,7 @@ async def test_dead_rank_relaunches_on_all_hosts(cluster: Hosts, host: str) -> N
     assert not await cluster.parts(first.launch)
 
 
+@pytest.mark.simulated
 async def test_a_group_is_deleted_on_every_host(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
@@ -62,15 +63,8 @@ async def test_a_group_is_deleted_on_every_host(cluster: Hosts) -> None:
     await until(no_keys, 10, "the rank keys are gone")
 
 
-@pytest.fixture
-async def lenient_cluster(tmp_path: Path) -> AsyncIterator[Hosts]:
-    """A stall while a host is lost ends the launch, so a pause of a busy machine must not count as one."""
-    async with hosts_cluster(tmp_path, stallSeconds=7.0) as cluster:
-        yield cluster
-
-
-async def test_member_is_adopted(lenient_cluster: Hosts) -> None:
-    cluster = lenient_cluster
+@pytest.mark.simulated
+async def test_member_is_adopted(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
     daemon = cluster.daemons["b"]
@@ -95,6 +89,7 @@ async def test_member_is_adopted(lenient_cluster: Hosts) -> None:
     assert (await cluster.parts(first.launch))["b"].state == "loaded"
 
 
+@pytest.mark.simulated
 async def test_frozen_member_rank_is_a_hang(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
@@ -111,6 +106,7 @@ async def test_frozen_member_rank_is_a_hang(cluster: Hosts) -> None:
     assert not old & {p.pid for daemon in cluster.daemons.values() for p in daemon.living("g")}
 
 
+@pytest.mark.simulated
 async def test_members_survive_owner_daemon_kill(cluster: Hosts) -> None:
     """Its lease ends, but its engine answers the members' probes, so nothing is killed."""
     await cluster.apply(cluster.spread())
@@ -124,7 +120,7 @@ async def test_members_survive_owner_daemon_kill(cluster: Hosts) -> None:
         return await cluster.endpoint("g") is None
 
     await until(is_withdrawn, 15, "the endpoint went with the lease")
-    await asyncio.sleep(5.0)  # longer than the probes that would end it
+    await asyncio.sleep(15.0)  # longer than the probes that would end it
     owner.start()
     adopted = await cluster.ready("g")
     assert adopted.launch == first.launch and adopted.generation > first.generation
@@ -132,6 +128,7 @@ async def test_members_survive_owner_daemon_kill(cluster: Hosts) -> None:
     assert all(len(daemon.living("g")) == len(parts[node]) for node, daemon in cluster.daemons.items())
 
 
+@pytest.mark.simulated
 async def test_member_ends_launch_of_lost_owner(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
@@ -152,7 +149,7 @@ async def test_member_ends_launch_of_lost_owner(cluster: Hosts) -> None:
     assert set(await cluster.parts(second.launch)) == {"a", "b", "c"}
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_load_timeout_ends_launch_on_all_hosts(cluster: Hosts) -> None:
     """Its rank is frozen while it loads; whoever's deadline is first ends it for all."""
     slow = msgspec.structs.replace(QUICK, load_deadline=12.0, attempts=0)  # its ranks are there before that
@@ -169,15 +166,8 @@ async def test_load_timeout_ends_launch_on_all_hosts(cluster: Hosts) -> None:
     await cluster.gone("g")
 
 
-@pytest.mark.parametrize(
-    "point",
-    [
-        pytest.param("spawn", marks=pytest.mark.long),
-        "spawned",
-        pytest.param("recorded", marks=pytest.mark.long),
-        "part-loaded",
-    ],
-)
+@pytest.mark.simulated
+@pytest.mark.parametrize("point", ["spawn", "spawned", "recorded", "part-loaded"])
 async def test_member_daemon_crash_during_start(tmp_path: Path, point: str) -> None:
     async with hosts_cluster(tmp_path, ("a", "b"), crash_at={"b": point}) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b")))
@@ -203,6 +193,7 @@ def _argv(process: psutil.Process) -> list[str]:
         return []
 
 
+@pytest.mark.simulated
 async def test_missing_host_is_named_in_status(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread(over=("a", "b", "d")))
 

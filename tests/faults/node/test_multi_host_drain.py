@@ -19,10 +19,14 @@ from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
-from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.processes.containers import remove_cgroups
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 TOKEN_S = 0.02
 SIM = ["--sim-decode-seconds", str(TOKEN_S), "--sim-load-seconds", "0.1"]
@@ -39,7 +43,6 @@ class TwoHosts:
         spec = {
             "pool": "tiny", "hosts": [{"node": "n1"}, {"node": "n2"}], "engine": "sim", "tensorParallel": 2,
             "modelPath": str(self.cluster.folder / "model"), "maxRunning": 16, "maxQueued": 16, "engineArgs": SIM,
-            "restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000},
             "health": {"warmup": False},
         }  # fmt: skip
         document = {"apiVersion": "infctl/v1", "kind": "Group", "metadata": {"name": name}, "spec": spec}
@@ -112,7 +115,7 @@ class TwoHosts:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[TwoHosts]:
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, [], **lenient_timers(folder)) as cluster:
+    async with running(folder, []) as cluster:
         hosts = TwoHosts(cluster)
         hosts.cluster.start_other_daemon(2)
         try:

@@ -16,7 +16,7 @@ from tests.support.clients.readapi import address, ask
 from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
 from tests.support.clusters.noded import killed, until
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 
 @pytest.fixture

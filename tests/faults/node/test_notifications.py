@@ -12,11 +12,11 @@ from infctl.store.records.controller import ControllerPause
 from tests.support.clients.stream_client import until
 from tests.support.clusters.templated import templated
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 
 
 async def test_groups_start_without_controller(tmp_path: Path) -> None:
-    async with templated(tmp_path, limits={"stallSeconds": 20, "leaseTtlSeconds": 300}) as cluster:
+    async with templated(tmp_path, limits={"leaseTtlSeconds": 300}) as cluster:
         keys = cluster.keys
         store = cluster.store
         leader = await cluster.leader()

@@ -17,7 +17,7 @@ from infctl_daemon.proc import procfs
 from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
 from tests.support.clusters.noded import until
 
-pytestmark = [pytest.mark.faults]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 GRACE = 100.0  # the old engine leaves when the test lets it, and is not killed before
 
 

@@ -19,6 +19,7 @@ import pytest
 from infctl.store.codec import decode
 from infctl.store.records.cluster import Secret
 from tests.support.clients.readapi import address, ask, follow
+from tests.support.clusters.lenient_timers import unless_simulated
 from tests.support.clusters.noded import CALM, Cluster, node_cluster, until
 from tests.support.network.net import free_ports
 
@@ -27,7 +28,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with node_cluster(tmp_path, limits=CALM) as cluster:
+    async with node_cluster(tmp_path, limits=unless_simulated(CALM)) as cluster:
         yield cluster
 
 
@@ -77,6 +78,7 @@ async def test_exit_record_and_log_of_killed_rank(cluster: Cluster) -> None:
     assert await key_of(cluster, second.launch) not in records[0].read_text()
 
 
+@pytest.mark.simulated
 async def test_logs_previous_shows_killed_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -119,6 +121,7 @@ async def test_open_read_api_is_refused(tmp_path: Path) -> None:
         assert "ReadApiOpen" in cluster.noded.log.read_text()
 
 
+@pytest.mark.simulated
 async def test_planned_stop_and_failed_start_are_recorded(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     ready = await cluster.ready()
@@ -143,6 +146,7 @@ async def test_planned_stop_and_failed_start_are_recorded(cluster: Cluster) -> N
     assert (status, text) == (200, "")
 
 
+@pytest.mark.simulated
 async def test_log_follow_ends_with_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     ready = await cluster.ready()
@@ -176,6 +180,7 @@ async def test_log_follow_ends_with_launch(cluster: Cluster) -> None:
     assert "key=***.\n" in lines and lines == wanted
 
 
+@pytest.mark.simulated
 async def test_serving_route_needs_launch_key(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -233,8 +238,9 @@ async def test_api_reports_adopted_launch(cluster: Cluster) -> None:
     assert (ended["launch"], ended["process"], ended["signal"]) == (ready.launch, "sim::scheduler_TP1", 9)
 
 
+@pytest.mark.simulated
 async def test_uncertain_lease_is_reported_while_serving(tmp_path: Path) -> None:
-    async with node_cluster(tmp_path, lease=3.0) as cluster:
+    async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec())
         ready = await cluster.ready()
         key = await key_of(cluster, ready.launch)
@@ -253,6 +259,7 @@ async def test_uncertain_lease_is_reported_while_serving(tmp_path: Path) -> None
             cluster.etcd.thaw()
 
 
+@pytest.mark.simulated
 async def test_health_and_ready_differ(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     async with node_cluster(tmp_path, start=False) as cluster:
@@ -277,9 +284,10 @@ async def test_health_and_ready_differ(tmp_path: Path) -> None:
         await until(is_ready, 15.0, "ready")
 
 
+@pytest.mark.simulated
 async def test_taken_api_port_does_not_stop_supervision(tmp_path: Path) -> None:
     (port,) = free_ports(1)
-    async with node_cluster(tmp_path, start=False, limits=CALM) as cluster:
+    async with node_cluster(tmp_path, start=False) as cluster:
         with socket.create_server(("127.0.0.1", port)):
             cluster.noded.read_api = {"listen": f"127.0.0.1:{port}"}
             cluster.noded.start()

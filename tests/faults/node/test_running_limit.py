@@ -9,7 +9,7 @@ import pytest
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 
 
 async def test_lowered_max_running_survives_adoption(tmp_path: Path) -> None:

@@ -187,6 +187,7 @@ async def test_the_gateway_reloads_too(tmp_path: Path) -> None:
         assert await asyncio.to_thread(manager.process.wait, 45) == 0
 
 
+@pytest.mark.simulated
 async def test_fault_log_lines_share_fields(tmp_path: Path) -> None:
     """In the daemon's log and in the gateway's: one search finds all that was said of a fault."""
     async with running(tmp_path, ("a",), tp=1) as cluster:

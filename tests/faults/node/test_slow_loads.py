@@ -10,7 +10,7 @@ import pytest
 from infctl.store.records.cluster import Restart
 from tests.support.clusters.loopback_hosts import hosts_cluster
 
-pytestmark = [pytest.mark.faults]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 
 
 def loading(seconds: int, shards: int) -> list[str]:
@@ -19,15 +19,14 @@ def loading(seconds: int, shards: int) -> list[str]:
 
 async def test_only_advancing_load_outlasts_deadline(tmp_path: Path) -> None:
     """Only the owner's log has the progress bar. That of `stuck` is drawn again and again, but never moves."""
-    restart = Restart(load_deadline=10.0, attempts=0)
+    restart = Restart(load_deadline=75.0, attempts=0)
     async with hosts_cluster(tmp_path, ("a", "b")) as cluster:
-        await cluster.apply(cluster.spread(over=("a", "b"), restart=restart, engine_args=loading(16, 16)))
-        await cluster.apply(cluster.spec("stuck", node="a", tp=1, restart=restart, engine_args=loading(40, 1)))
-        await cluster.ready("g")
+        await cluster.apply(cluster.spread(over=("a", "b"), restart=restart, engine_args=loading(120, 16)))
+        await cluster.apply(cluster.spec("stuck", node="a", tp=1, restart=restart, engine_args=loading(300, 1)))
+        await cluster.ready("g", seconds=150)
         assert (await cluster.status("stuck", phase="failed")).reason == "load-timeout"
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_advancing_load_has_final_deadline(tmp_path: Path) -> None:
     restart = Restart(load_deadline=8.0, attempts=0)

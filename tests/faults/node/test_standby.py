@@ -60,14 +60,14 @@ async def test_changed_spec_replaces_standby(cluster: Cluster) -> None:
     await wait_gone(processes)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_changed_model_starts_cold(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     os.utime(cluster.folder / "model" / "config.json")
     assert await crash(cluster) != standby.launch
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_dead_standby_is_replaced(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     launch = (await cluster.status("a")).launch
@@ -79,6 +79,7 @@ async def test_dead_standby_is_replaced(cluster: Cluster) -> None:
     assert await cluster.events("standby.failed")
 
 
+@pytest.mark.simulated
 async def test_frozen_standby_starts_cold(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     processes = process_tree(standby)
@@ -98,7 +99,7 @@ async def test_standby_is_adopted(cluster: Cluster) -> None:
     assert endpoint.launch == standby.launch
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_restart_uses_standby(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     (endpoint,) = await cluster.ready("a")
@@ -120,7 +121,7 @@ async def test_fixed_port_is_refused(cluster: Cluster) -> None:
         await cluster.apply_groups(["b"], sim=[], port=23000, **SPEC)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_starting_standby_is_used(tmp_path: Path) -> None:
     async with running(tmp_path, ["a"], sim=["--sim-import-seconds", "10"], **SPEC) as cluster:
         standby = await wait_standby(cluster, "a", "starting")

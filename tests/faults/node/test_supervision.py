@@ -101,6 +101,7 @@ async def test_engine_key_stays_private(cluster: Cluster) -> None:
     assert secret.api_key in files[0].read_text()
 
 
+@pytest.mark.simulated
 @pytest.mark.parametrize(
     ("victim", "hang", "seconds", "evidence"),
     [("scheduler_TP1", 300.0, 10, "stopped by a signal"), ("main", 4.0, 3, "hang deadline of 4 s")],
@@ -125,6 +126,7 @@ async def test_a_frozen_process_is_ended_as_a_hang(
     assert second.generation == first.generation + 1
 
 
+@pytest.mark.simulated
 async def test_a_suspicion_of_a_gateway_kills_nothing(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -139,6 +141,7 @@ async def test_a_suspicion_of_a_gateway_kills_nothing(cluster: Cluster) -> None:
     assert await until(read_ready_launch, why="it is ready") == first.launch
 
 
+@pytest.mark.simulated
 async def test_lost_lease_raises_generation(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -155,6 +158,7 @@ async def test_lost_lease_raises_generation(cluster: Cluster) -> None:
     assert endpoint is not None and endpoint.launch == first.launch
 
 
+@pytest.mark.simulated
 async def test_rank_death_while_etcd_is_frozen(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -178,6 +182,7 @@ async def test_rank_death_while_etcd_is_frozen(cluster: Cluster) -> None:
     assert second.generation > first.generation
 
 
+@pytest.mark.simulated
 async def test_member_fault_notice_ends_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -204,6 +209,7 @@ async def test_sigterm_leaves_nothing_behind(cluster: Cluster) -> None:
     assert cluster.noded.known("a").processes == []
 
 
+@pytest.mark.simulated
 async def test_second_sigterm_kills_engines(cluster: Cluster) -> None:
     spec = cluster.spec(engine_args=["--sim-load-seconds", "0.1", "--sim-fault", "ignore_sigterm:on=true"])
     await cluster.apply(msgspec.structs.replace(spec, drain=Drain(kill_grace=300.0)))
@@ -236,6 +242,7 @@ async def test_ignored_sigterm_is_followed_by_kill(cluster: Cluster) -> None:
     await cluster.nothing_left(before)
 
 
+@pytest.mark.simulated
 async def test_sigterm_stops_engines_without_etcd(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     await cluster.ready()
@@ -245,6 +252,7 @@ async def test_sigterm_stops_engines_without_etcd(cluster: Cluster) -> None:
     assert cluster.noded.alive() == []
 
 
+@pytest.mark.simulated
 async def test_deleted_group_keeps_generation(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -255,6 +263,7 @@ async def test_deleted_group_keeps_generation(cluster: Cluster) -> None:
     assert (await _read_generation(cluster)).generation == first.generation
 
 
+@pytest.mark.simulated
 async def test_hold_is_deleted_with_group(cluster: Cluster) -> None:
     """Also when the group was deleted while no daemon was there; another node's group keeps its own."""
     keys = cluster.keys
@@ -292,6 +301,7 @@ async def test_hold_is_deleted_with_group(cluster: Cluster) -> None:
     await until(has_only_foreign_hold, 40.0, "only the group that exists is held")
 
 
+@pytest.mark.simulated
 async def test_taken_port_fails_before_load(cluster: Cluster) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -308,12 +318,14 @@ async def test_taken_port_fails_before_load(cluster: Cluster) -> None:
         assert not list((cluster.noded.folder / "run").glob("keys/*"))
 
 
+@pytest.mark.simulated
 async def test_an_argument_that_breaks_recovery_is_refused(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(name="c", engine_args=["--skip-tokenizer-init"]))
     refused = await cluster.status("c", reason="arguments-refused")
     assert "breaks recovery" in refused.message
 
 
+@pytest.mark.simulated
 async def test_wrong_canary_prevents_publish(cluster: Cluster) -> None:
     model = identity.identify(str(cluster.model_path))
     prompt = identity.encode(model.tokenizer, "The quick brown fox jumps over")
@@ -325,6 +337,7 @@ async def test_wrong_canary_prevents_publish(cluster: Cluster) -> None:
     assert await cluster.endpoint() is None
 
 
+@pytest.mark.simulated
 async def test_daemon_waits_for_store(tmp_path: Path) -> None:
     async with node_cluster(tmp_path, start=False) as cluster:
         cluster.etcd.freeze()
@@ -336,6 +349,7 @@ async def test_daemon_waits_for_store(tmp_path: Path) -> None:
         await cluster.ready()
 
 
+@pytest.mark.simulated
 async def test_deleting_unreadable_spec_stops_adopted_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()

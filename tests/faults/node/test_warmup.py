@@ -77,6 +77,7 @@ async def test_warm_up_covers_first_uses(cluster: Cluster) -> None:
     assert (await cluster.status("a")).restarts == 0 and not await warnings(cluster, "a")
 
 
+@pytest.mark.simulated
 async def test_warm_up_can_be_disabled(tmp_path: Path) -> None:
     pauses = ["--sim-first-use-seconds", "600"]
     async with running(tmp_path, ["off"], tp=1, sim=pauses, health={"warmup": False}, enginePlugin=False) as cluster:
@@ -114,7 +115,8 @@ async def wait_for_grammar(cluster: Cluster, group: str) -> None:
     await cluster.gateway_caught_up()
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.simulated
+@pytest.mark.parametrize("kills", [1, 2])
 async def test_group_killed_in_its_first_warm_up_continues_a_grammar(tmp_path: Path, kills: int) -> None:
     async with running(tmp_path, ()) as cluster:
         await asyncio.gather(cluster.apply_groups(["a"], **SLOW_WARMUP), kill_in_warm_up(cluster, "a", kills))
@@ -140,7 +142,7 @@ async def test_group_killed_in_its_first_warm_up_continues_a_grammar(tmp_path: P
         await wait_until_clean(cluster)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 @pytest.mark.parametrize("way_back", ["restart", "peer"])
 async def test_warm_up_that_crashed_is_tried_again(tmp_path: Path, way_back: str) -> None:
     async with running(tmp_path, ()) as cluster:
@@ -158,7 +160,7 @@ async def test_warm_up_that_crashed_is_tried_again(tmp_path: Path, way_back: str
         await wait_until_clean(cluster)
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_advancing_warm_up_outlasts_load_deadline(cluster: Cluster) -> None:
     pauses = ["--sim-first-use-seconds", "4"]
     await cluster.apply_groups(["d"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})
@@ -167,7 +169,7 @@ async def test_advancing_warm_up_outlasts_load_deadline(cluster: Cluster) -> Non
     assert await warnings(cluster, "d") == []
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> None:
     pauses = ["--sim-first-use-seconds", "16"]
     await cluster.apply_groups(["c"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})
@@ -176,6 +178,7 @@ async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> N
     assert await until(lambda: warnings(cluster, "c"), 20, "a warning") == ["warmup.incomplete"]
 
 
+@pytest.mark.simulated
 async def test_relaunch_warms_up_for_what_the_pool_served(tmp_path: Path) -> None:
     def list_first_uses(launch: str) -> set[str]:
         return set(re.findall(r"first use of (\w+)", Path(tmp_path, "node", "logs", f"{launch}.log").read_text()))

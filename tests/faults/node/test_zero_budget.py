@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated]
 
 
 async def test_zero_budget_blocks_drain_until_raised(tmp_path: Path) -> None:

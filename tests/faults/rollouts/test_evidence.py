@@ -67,6 +67,7 @@ async def pool_phase(operator):
     return json.loads(await operator.infctl("get", "pools", "-o", "json"))["items"][0]["status"]["phase"]
 
 
+@pytest.mark.simulated
 async def test_failing_canary_reverts_despite_cached_prompt(operator):
     write_model(Path(operator.template["modelPath"]), context=16384)
     operator.spec["rollout"] = {"canary": 1}
@@ -81,6 +82,7 @@ async def test_failing_canary_reverts_despite_cached_prompt(operator):
     assert await operator.launches() == before
 
 
+@pytest.mark.simulated
 async def test_an_idle_pool_is_judged_by_probes(operator):
     operator.spec["replicas"] = 1
     await operator.roll_out()
@@ -90,8 +92,8 @@ async def test_an_idle_pool_is_judged_by_probes(operator):
     assert " probes, 0 failed" in await operator.roll_out()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("is_idle", [False, True])
+@pytest.mark.simulated
+@pytest.mark.parametrize("is_idle", [pytest.param(False, marks=pytest.mark.long), True])
 async def test_a_slow_template_is_reverted_before_an_old_group_leaves(operator, is_idle):
     await operator.roll_out()
     before = await operator.launches()
@@ -101,6 +103,7 @@ async def test_a_slow_template_is_reverted_before_an_old_group_leaves(operator, 
     assert await operator.launches() == before
 
 
+@pytest.mark.simulated
 async def test_failures_after_the_rollout_end_readiness_and_revert(operator):
     operator.spec["replicas"] = 1
     await operator.roll_out()
@@ -159,7 +162,7 @@ async def test_bursts_scale_up(operator):
     assert errors(await asyncio.gather(*(watch(operator.cluster.url, request, timeout=600) for _ in range(40)))) == []
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_poison_prompts_do_not_revert_a_rollout(operator):
     operator.template["engineArgs"] = ["--sim-poison-token", str(POISON)]
     await operator.roll_out()
@@ -174,7 +177,7 @@ async def test_poison_prompts_do_not_revert_a_rollout(operator):
     assert (await operator.cluster.pool_status()).history[0].state == "complete"
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_template_that_every_client_crashes_is_reverted_late(operator):
     await operator.roll_out()
     operator.template["engineArgs"] = ["--sim-poison-token", str(POISON)]

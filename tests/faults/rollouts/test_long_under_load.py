@@ -18,7 +18,7 @@ from tests.support.engines.real_engine import fast_start, need_sglang
 from tests.support.gpu.gpu_cluster import watching
 from tests.support.gpu.gpus import FakeGpus
 
-pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture
@@ -32,6 +32,7 @@ async def attempts(operator: Operator, launch: str) -> int:
     return record.launches.get(launch, LaunchLoad()).attempts
 
 
+@pytest.mark.simulated
 async def test_canary_answer_may_change_only_with_numerics(operator: Operator) -> None:
     await operator.start()
     operator.template["engineArgs"] = ["--sim-seed", "7"]
@@ -41,6 +42,7 @@ async def test_canary_answer_may_change_only_with_numerics(operator: Operator) -
     await operator.roll_out()
 
 
+@pytest.mark.simulated
 async def test_a_spare_takes_over_while_the_controller_is_paused(operator: Operator) -> None:
     operator.spec |= {"replicas": 1, "spares": 1}
     operator.template["restart"] = {"firstDelaySeconds": 300, "maxDelaySeconds": 300}
@@ -57,6 +59,7 @@ async def test_a_spare_takes_over_while_the_controller_is_paused(operator: Opera
     assert load.moved and await operator.launches() == {launch}
 
 
+@pytest.mark.simulated
 async def test_canaries_serve_and_wait_for_their_promotion(operator: Operator) -> None:
     operator.spec["rollout"] |= {"canary": 1, "autoPromote": False}
     await operator.start()
@@ -79,6 +82,8 @@ async def test_canaries_serve_and_wait_for_their_promotion(operator: Operator) -
     assert len(after) == 2 and canary in after and not before & after
 
 
+@pytest.mark.long
+@pytest.mark.simulated
 async def test_a_rollout_of_prefill_and_decode_groups(operator: Operator) -> None:
     role = {key: operator.spec.pop(key) for key in ("replicas", "template", "placement")}
     operator.spec |= {"prefill": {**role, "replicas": 1}, "decode": role}
@@ -97,6 +102,7 @@ async def test_a_rollout_of_prefill_and_decode_groups(operator: Operator) -> Non
     assert not before & await operator.launches()
 
 
+@pytest.mark.simulated
 async def test_autoscaling_follows_the_queue_up_and_down(operator: Operator) -> None:
     operator.template["maxRunning"] = 1
     operator.spec["autoscale"] = {"minReplicas": 2, "maxReplicas": 3, "scaleUpSeconds": 2, "scaleDownSeconds": 5}
@@ -108,6 +114,7 @@ async def test_autoscaling_follows_the_queue_up_and_down(operator: Operator) -> 
         await operator.until(lambda ready: len(ready) == 2, "it is removed again")
 
 
+@pytest.mark.long
 async def test_rollout_without_spare_gpu_and_held_gpu_replacement(tmp_path: Path) -> None:
     gpus = FakeGpus(tmp_path, count=3)
     try:
@@ -136,6 +143,7 @@ async def test_rollout_without_spare_gpu_and_held_gpu_replacement(tmp_path: Path
         gpus.close()
 
 
+@pytest.mark.long
 @pytest.mark.sglang
 async def test_a_rollout_of_arguments_on_sglang(tmp_path: Path) -> None:
     need_sglang()

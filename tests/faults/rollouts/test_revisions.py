@@ -82,6 +82,7 @@ async def keep_asking(operator: Operator, *models: str) -> AsyncIterator[None]:
         stop.set()
 
 
+@pytest.mark.simulated
 async def test_rename_relaunch_and_undo(operator: Operator) -> None:
     operator.spec |= {"model": "v1", "aliases": ["prod", "old"]}
     old_replica = await start(operator)
@@ -106,7 +107,7 @@ async def test_rename_relaunch_and_undo(operator: Operator) -> None:
     assert (await ask(operator, "prod")).ids == old_ids
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_old_name_as_alias_with_queued_requests(operator: Operator) -> None:
     operator.template |= {"maxRunning": 1, "maxQueued": 1}
     await start(operator)
@@ -119,7 +120,7 @@ async def test_old_name_as_alias_with_queued_requests(operator: Operator) -> Non
     await await_names(operator, "tiny")
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_undo_restores_canary(operator: Operator) -> None:
     await start(operator)
     old_ids = (await ask(operator, "tiny")).ids
@@ -135,7 +136,7 @@ async def test_undo_restores_canary(operator: Operator) -> None:
     assert await operator.cluster.read_record(operator.cluster.keys.pool_spec("tiny"), PoolSpec) == old_spec
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_replacement_after_revert(operator: Operator, tmp_path: Path) -> None:
     first = await start(operator)
     operator.spec |= {"aliases": ["prod"], "canary": {"prompt": "A lease expires"}}
@@ -155,7 +156,7 @@ async def test_replacement_after_revert(operator: Operator, tmp_path: Path) -> N
     assert "outdated" not in (await operator.infctl("get", "groups")).lower()
 
 
-@pytest.mark.long
+@pytest.mark.simulated
 async def test_history_without_settings(operator: Operator) -> None:
     """0.2.0 stored no settings."""
     cluster = operator.cluster

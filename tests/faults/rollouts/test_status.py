@@ -70,6 +70,7 @@ async def test_gated_model_after_the_token_is_added(
             )
 
 
+@pytest.mark.simulated
 async def test_status_names_the_drain_that_uses_the_budget(tmp_path: Path) -> None:
     async with templated(tmp_path, nodes=1) as cluster:
         template = cluster.template("--sim-fault", "hold:at=20", drain=Drain(hand_over=400.0))

@@ -21,6 +21,7 @@ async def operator(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Op
 
 
 @pytest.mark.long
+@pytest.mark.simulated
 async def test_a_rollout_of_arguments(operator: Operator) -> None:
     before = await operator.launches()
     async with operator.load():
@@ -43,6 +44,7 @@ async def test_a_rollout_of_weights(operator: Operator) -> None:
         assert any(response.ids == outputs[prompt] for prompt, _, response in load.results), "both served long streams"
 
 
+@pytest.mark.simulated
 async def test_a_broken_template_reverts_by_itself(operator: Operator) -> None:
     before = await operator.launches()
     good = operator.template["engineArgs"]
@@ -56,6 +58,7 @@ async def test_a_broken_template_reverts_by_itself(operator: Operator) -> None:
     assert await operator.launches() == before
 
 
+@pytest.mark.simulated
 async def test_scaling_from_two_to_six_and_back(operator: Operator) -> None:
     async with operator.load():
         await operator.infctl("scale", POOL, "--replicas", "6", "--yes")
@@ -66,6 +69,7 @@ async def test_scaling_from_two_to_six_and_back(operator: Operator) -> None:
         assert await operator.launches() < {endpoint.launch for endpoint in six.values()}
 
 
+@pytest.mark.simulated
 async def test_a_node_drain(operator: Operator) -> None:
     node = next(iter((await operator.endpoints()).values())).node
     async with operator.load():

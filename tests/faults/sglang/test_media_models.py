@@ -118,7 +118,8 @@ def test_smolvlm_describes_a_picture_also_through_a_killed_scheduler(tmp_path, t
         assert ask_through_a_kill(home, body) == direct
 
 
-@pytest.mark.parametrize("kill", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("kill", [False, True])
 def test_an_audio_model_hears_its_clips(tmp_path, kill):
     need_sglang_1()
     home = Home(tmp_path)
