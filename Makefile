@@ -11,13 +11,16 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.infctl-stamp
 ARGS ?=
 ALL ?=
+SHARD ?=
 
 QUICK_TESTS := tests/test_smoke.py tests/unit tests/hygiene
 # The slowest folders come first, so that all workers finish at about the same time.
 SLOW_TESTS := tests/drills tests/matrix tests/faults
-OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS) tests/soak,$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
+OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS) tests/simulation,$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
 BY_FILE = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 BY_GROUP = -n $(JOBS) --dist loadgroup --no-loadscope-reorder
+# pytest, which records each test's duration.
+PYTEST = $(BIN)/pytest --junitxml=build/durations/$@.xml
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Cached bytecode makes later runs start seconds sooner.
@@ -55,33 +58,34 @@ check: $(STAMP) ## Run the linter, format check, type check and import rules
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+.PHONY: compile-tests
+compile-tests: $(STAMP) ## Cache the tests' bytecode, which each worker would otherwise compile by itself
+	$(BIN)/pytest --collect-only -qq >/dev/null
+
 .PHONY: test
 test: JOBS ?= 2
 test: $(STAMP) ## Run the unit tests and one real rank failure (a few minutes; JOBS=1: one worker)
-	$(BIN)/pytest -o testpaths='$(QUICK_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
+	$(PYTEST) -o testpaths='$(QUICK_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
 
 # These tests spend most of their time waiting for processes, so they use more workers than cores.
 .PHONY: test-all
-test-all: JOBS ?= 5
-test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: faults, drills, CLI, conformance, properties
-	$(BIN)/pytest -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
+test-all: JOBS ?= 4
+test-all: $(STAMP) ## Run the tests on real processes that need no SGLang or root: faults, drills, CLI, conformance, properties
+	$(PYTEST) -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not (sglang or root or long or simulated)' $(BY_FILE) $(ARGS)
 
-# It runs alone, because it takes half of the machine's engine ports.
-.PHONY: test-soak
-test-soak: $(STAMP) ## Run one short round of the soak with a fixed seed, and the tests of its verdict
-	$(BIN)/pytest -m 'not long' tests/soak $(ARGS)
+.PHONY: test-simulated
+test-simulated: JOBS ?= 2
+test-simulated: $(STAMP) ## Run the tests in virtual time: fixed seeds, scenarios, decisions and drills
+	PYTHONHASHSEED=0 $(PYTEST) -o testpaths='tests/simulation $(SLOW_TESTS)' -m '(simulated or simulation) and not long' $(BY_FILE) $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) sglang mooncake root-tools podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
-	$(BIN)/pytest -m long $(ARGS)
-	INFCTL_HYPOTHESIS=long $(BIN)/pytest -m 'not long' -n 2 tests/property
-	$(BIN)/infctl drill run kill-gateway --fresh --engine sglang
-	$(BIN)/infctl drill run freeze-etcd --fresh --engine sglang
+test-long: $(STAMP) $(if $(filter list,$(SHARD)),,sglang mooncake root-tools valkey nginx podman slurm agents clients) ## Run the slow variants, shard by shard (SHARD=NAME: only that one; SHARD=list: show the names)
+	@$(BIN)/python -m tests.support.long_shards $(if $(SHARD),--shard $(SHARD)) $(ARGS)
 
 .PHONY: test-root
 test-root: JOBS ?= 2
 test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces
-	$(BIN)/pytest -o testpaths=tests/root -m 'root and not long' $(BY_GROUP) $(ARGS)
+	$(PYTEST) -o testpaths=tests/root -m 'root and not long' $(BY_GROUP) $(ARGS)
 
 .PHONY: test-install
 test-install: $(STAMP) ## Install a wheel (with the lowest dependencies) and a git URL outside the checkout, and run the demo
@@ -96,6 +100,10 @@ faults: $(STAMP) ## Run the fault matrix only: each fault at each stage of a req
 drills: JOBS ?= 2
 drills: $(STAMP) ## Run the drills only, including those of sabotaged builds (ARGS='kill-rank --fresh': one drill)
 	@$(if $(ARGS),$(BIN)/infctl drill run $(ARGS),$(BIN)/pytest tests/drills -n $(JOBS) --dist worksteal)
+
+.PHONY: simulate
+simulate: $(STAMP) ## Run the cluster through random faults in virtual time (ARGS='--seed 7', '--seeds 20', '--scenario kill', or --help)
+	@$(BIN)/python -m tests.simulation.run $(ARGS)
 
 .PHONY: soak
 soak: $(STAMP) $(if $(findstring sglang,$(ARGS)),sglang) ## Run all APIs through overlapping random faults (ARGS='--duration 3600 --seed 7 --engine sglang')
@@ -112,7 +120,7 @@ mooncake: ## Install Mooncake into the cache, for real prefill/decode pairs (140
 .PHONY: conformance-sglang
 conformance-sglang: JOBS ?= 2
 conformance-sglang: $(STAMP) sglang mooncake ## Run the conformance and fault tests on the real SGLang
-	$(BIN)/pytest -m 'sglang and not long' $(BY_GROUP) $(ARGS)
+	$(PYTEST) -m 'sglang and not long' $(BY_GROUP) $(ARGS)
 
 .PHONY: demo-sglang
 demo-sglang: $(STAMP) sglang ## Run the demo on the real SGLang (ARGS='--model HuggingFaceTB/SmolLM2-135M-Instruct')

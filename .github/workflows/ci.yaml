@@ -40,7 +40,7 @@ jobs:
       - if: matrix.suite == 'ci'
         run: .ci/run
       - if: matrix.suite == 'long'
-        run: make valkey nginx test-long
+        run: make test-long
       - if: matrix.suite == 'newest-sglang'
         run: |
           version=$(python3 -m pip index versions sglang | sed -n 's/^sglang (\(.*\))$/\1/p')

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.long_shards import SHARDS, list_prefixes
+
 ROOT = Path(__file__).parents[2]
 SOURCES = {p.relative_to(ROOT): p.read_text() for top in ("infctl", "daemon") for p in (ROOT / top).rglob("*.py")}
 MAX_LINES = 600
@@ -50,6 +52,10 @@ def test_no_message_names_a_make_target():
         strings = [node for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
         locations += [f"{path}:{node.lineno}" for node in strings if pattern.search(str(node.value))]
     assert locations == []
+
+
+def test_every_shard_of_the_long_tests_matches_something():
+    assert [shard for shard, patterns in SHARDS.items() if len(list_prefixes(shard)) < len(patterns)] == []
 
 
 @pytest.mark.cold_start

@@ -8,12 +8,10 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
-# Their back-offs can outlast a short soak by minutes. Each has a test of its own in tests/faults.
-REPEATED_CRASHES = ("poison", "overload", "late-model", "kill-pool", "kill-nodes", "kill-in-warmup")
 
 
 def run_soak(folder, *arguments, **env):
@@ -26,15 +24,11 @@ def run_soak(folder, *arguments, **env):
             process.terminate()  # after a timeout, so that it stops its cluster
 
 
-@pytest.mark.parametrize(
-    "arguments", [("--without", "slow-download", *REPEATED_CRASHES), pytest.param((), marks=pytest.mark.long)]
-)
-def test_soak_passes(tmp_path, arguments):
-    code, log = run_soak(tmp_path, "--seed", "111", "--duration", "100", "--timers", "short", *arguments)
+def test_soak_passes(tmp_path):
+    code, log = run_soak(tmp_path, "--seed", "111", "--duration", "100", "--timers", "short")
     assert code == 0, log.partition("first problems:")[2]
 
 
-@pytest.mark.long
 def test_sabotaged_gateway_fails_the_soak(tmp_path):
     gateway = shlex.join([sys.executable, str(SABOTAGE), "replay-cut-off-by-one"])
     # Several workers would be new processes, without the sabotage.
