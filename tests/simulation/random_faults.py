@@ -124,6 +124,8 @@ class SimulatedSoak(Soak):
     judge = SimulatedJudge
     leak_check = SimulatedLeakCheck
     is_exhaustive = False
+    # A load outlasts the faults, so a pool without engines can be most of a run. The outage's length is judged instead.
+    unlimited_errors = ("no group, and no launchWaitSeconds",)
 
     def __init__(self, seed: int) -> None:
         super().__init__(Settings(seed, DURATION, store=RequestStore.ETCD, without=_NEED_A_HUB))

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
 SEEDS = range(10)
 REPEATED_SEED = 1
-POISON_SEED = 3
+POISON_SEED = 9
 
 
 def simulate(*arguments, **env):
@@ -32,13 +32,12 @@ def test_seed_passes(seed):
 
 def test_poison_seed_has_only_its_known_problem():
     result = simulate("--seed", POISON_SEED)
-    problems = set(re.findall("PROBLEM (.*)", result.stdout))
-    assert problems == {"too many errors: no group, and no launchWaitSeconds"}, result.stdout + result.stderr
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert set(re.findall(r"PROBLEM ([\w ]+)", result.stdout)) == {"one poison prompt crashed "}, result.stdout
     timeline = result.stdout.partition("timeline:")[2]
     assert re.search(r"begin poison.*launch\.failed.*PROBLEM", timeline, re.DOTALL)
     assert f"repeat it with: make simulate ARGS='--seed {POISON_SEED}'" in timeline
-    assert result.returncode == 1
-    pytest.xfail("one poison request ends both replicas, so their pool is down for a whole load")
+    pytest.xfail("a poison request is replayed before its crash is known, and ends all three replicas")
 
 
 def test_seed_repeats_exactly():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.soak.schedule import DAEMON_FAULTS, ETCD_OUTAGES, GATEWAY_FAULTS, Kind
+from tests.soak.schedule import DAEMON_FAULTS, ETCD_OUTAGES, GATEWAY_FAULTS, STALLS, Kind
 from tests.soak.timeline import Action, Exchange, Span, Timeline
 
 MAX_PAUSE_SECONDS = 10.0  # three times the stall time plus the longest prefill, for a busy machine
@@ -26,7 +26,7 @@ def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[
     obstacles = find_outages(exchange, pause, timeline)
     # A request without a token may have caused the stall, so it stays, like one that cannot move.
     if not exchange.can_continue or pause.start < exchange.first_token_at:
-        obstacles += [fault for fault in timeline.find([Kind.FREEZE_RANK], pause) if fault.has_hit(exchange.pool)]
+        obstacles += [fault for fault in timeline.find(STALLS, pause) if fault.has_hit(exchange.pool)]
     # A suspect of two crashes waits for its trial, and stays away from the last ready group.
     if timeline.count_crashes(exchange) >= 2 or exchange.action is Action.POISON:
         obstacles += timeline.shortages[exchange.pool]

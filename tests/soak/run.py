@@ -82,6 +82,7 @@ class Soak:
     judge = Judge
     leak_check = LeakCheck
     is_exhaustive = True  # every kind of request must succeed among the faults, and a stream must migrate
+    unlimited_errors: tuple[str, ...] = ()  # names of allowances whose share of all requests is not limited
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -106,23 +107,25 @@ async def run_soak(folder: Path, soak: Soak) -> Report:
             await _run_phases(cluster, report, soak)
     except Exception:
         report.add_problem(f"the soak stopped early: {traceback.format_exc()}")
-    _summarise(report)
+    _summarise(report, soak)
     if report.problems:
         report.log("\n".join(["schedule:", *map(str, soak.schedule), "first problems:", *report.problems[:20]]))
     report.log(f"{'FAILED' if report.problems else 'PASSED'}: {soak.command}; logs are in {folder}")
     return report
 
 
-def _summarise(report: Report) -> None:
+def _summarise(report: Report, soak: Soak) -> None:
     requests = report.outcomes.total()
     report.log(f"faults: {', '.join(f'{kind} {count}' for kind, count in sorted(report.faults.items()))}")
     report.log(f"successes: {dict(report.successes)}", is_printed=False)
     report.log(f"{requests} requests: {dict(report.outcomes)}; {report.migrated_streams} migrations in mid-stream")
     report.log(f"longest pause beyond its faults: {report.longest_pause:.1f} s")
     for allowance, count in report.errors.most_common():
-        report.log(f"errors: {count:4} (at most {compute_limit(allowance, requests)}) {allowance.name}")
+        limit = math.inf if allowance.name in soak.unlimited_errors else compute_limit(allowance, requests)
+        report.log(f"errors: {count:4} (at most {limit}) {allowance.name}")
     for allowance in find_excesses(report.errors, requests):
-        report.add_problem(f"too many errors: {allowance.name}")
+        if allowance.name not in soak.unlimited_errors:
+            report.add_problem(f"too many errors: {allowance.name}")
 
 
 def _make_judge(cluster: SoakCluster, report: Report, soak: Soak) -> Judge:

@@ -57,6 +57,7 @@ class Kind(StrEnum):
 
 
 ONLY_SIMULATED = (Kind.CUT_ENGINE, Kind.CUT_DAEMON, Kind.CUT_NODE, Kind.CUT_GATEWAY, Kind.CUT_ETCD, Kind.SET_CLOCK)
+STALLS = (Kind.FREEZE_RANK, Kind.CUT_ENGINE, Kind.CUT_NODE)  # a gateway cannot tell these apart
 ETCD_OUTAGES = (Kind.KILL_ETCD, Kind.FREEZE_ETCD, Kind.CUT_ETCD)
 VALKEY_LOSSES = (Kind.KILL_VALKEY, Kind.KILL_SHARD)  # it comes back empty
 VALKEY_OUTAGES = (*VALKEY_LOSSES, Kind.FREEZE_VALKEY)
