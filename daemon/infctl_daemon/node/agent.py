@@ -360,6 +360,8 @@ class Agent:
 
     def _running_groups(self) -> set[str]:
         """Return the groups that have a launch or a member on this node."""
+        if not self._context.cluster.listed:  # one that has ended since we started still needs its last status
+            return self._loops.keys() | self._members.running
         return {name for name, loop in self._loops.items() if loop.begun or loop.processes_left} | self._members.running
 
     def _end_unwanted(self) -> None:

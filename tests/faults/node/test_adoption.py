@@ -252,6 +252,21 @@ async def test_group_deleted_during_downtime_is_stopped(cluster: Cluster) -> Non
 
 
 @pytest.mark.simulated
+async def test_deleted_group_that_ends_before_etcd_answers_loses_its_ready_status(cluster: Cluster) -> None:
+    await cluster.apply(cluster.spec())
+    await cluster.status(phase="ready")
+    cluster.noded.signal(signal.SIGKILL)
+    await cluster.noded.ended()
+    await killed(cluster.noded.pid("a", "main"))
+    await cluster.delete("a")
+    cluster.etcd.freeze()
+    cluster.noded.start(stop_groups=False)
+    await asyncio.sleep(1)
+    cluster.etcd.thaw()
+    await cluster.status(phase="idle")
+
+
+@pytest.mark.simulated
 async def test_launch_of_earlier_boot_is_reported(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
