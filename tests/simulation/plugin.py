@@ -58,14 +58,15 @@ def _simulate(items: list) -> list[list[pytest.TestReport]]:
 
     try:
         results = simulate(run, config.getoption("simulation_seed"))
-    except SimulationFailed as error:
+    except (SimulationFailed, pytest.fail.Exception) as error:  # the second is the test's timeout
         return [[pytest.TestReport(item.nodeid, item.location, {}, "failed", str(error), "call")] for item in items]
     return [list(map(restore, reports)) for reports in results]
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    items.sort(key=lambda item: not is_simulated(item))  # first, so that no fork inherits a real cluster
+    """Run simulations first, so that no fork inherits a real cluster."""
+    items.sort(key=lambda item: not (is_simulated(item) or item.get_closest_marker("simulation")))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -12,6 +12,7 @@ import json
 import os
 import random
 import shutil
+import signal
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -124,6 +125,7 @@ def main() -> int:
         parser.error("--seeds must be positive")
     if sys.flags.hash_randomization:  # it would order the sets of strings
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
     try:
         if args.scenario:
             compare = _compare_with_real_processes if args.real else _compare_with_control

@@ -1,6 +1,7 @@
 """The simulated operating system behaves like a real one where the tests rely on it."""
 
 import asyncio
+import fcntl
 import select
 import signal
 import socket
@@ -21,6 +22,7 @@ try:
 finally:
     print("finally")
 """
+ADDRESS = ("127.0.0.1", 80)
 REAL_SLEEP = [time.sleep]  # in a list, where the simulation does not replace it
 
 
@@ -47,6 +49,52 @@ async def test_partition_holds_data_until_it_ends():
             await asyncio.sleep(60)
             assert not reading.done()
         assert await reading == b"x"
+
+
+def start_server():
+    """It sends one byte, five seconds after it has accepted a connection."""
+    code = "import socket, time; server = socket.create_server(('127.0.0.1', 80)); peer, _ = server.accept()"
+    return subprocess.Popen([sys.executable, "-c", f"{code}; time.sleep(5); peer.send(b'x'); time.sleep(999)"])
+
+
+@pytest.mark.simulated
+def test_partition_holds_blocking_sockets():
+    server = start_server()
+    time.sleep(1)
+    with network.partition(lambda process: process.pid == server.pid), pytest.raises(TimeoutError):
+        socket.create_connection(ADDRESS, timeout=30)
+    peer = socket.create_connection(ADDRESS, timeout=30)
+    with network.partition(lambda process: process.pid == server.pid), pytest.raises(TimeoutError):
+        peer.recv(1)
+    assert peer.recv(1) == b"x"
+
+
+@pytest.mark.simulated
+async def test_partition_holds_a_connection_that_was_begun_before_a_restart():
+    old = start_server()
+    await asyncio.sleep(1)
+    with network.partition(lambda process: process.argv == ["test"]):
+        connecting = asyncio.create_task(asyncio.open_connection(*ADDRESS))
+        await asyncio.sleep(1)
+        old.kill()
+        new = start_server()
+        await asyncio.sleep(1)
+    reader, _ = await connecting
+    with network.partition(lambda process: process.pid == new.pid), pytest.raises(TimeoutError):
+        await asyncio.wait_for(reader.read(1), 30)
+
+
+@pytest.mark.simulated
+def test_lock_outlasts_an_ignored_signal_but_not_a_kill(tmp_path):
+    code = "import fcntl, sys, time; lock = open(sys.argv[1]); fcntl.flock(lock, fcntl.LOCK_EX); time.sleep(999)"
+    with open(tmp_path / "lock", "w") as lock:
+        child = subprocess.Popen([sys.executable, "-c", code, lock.name])
+        time.sleep(1)
+        child.send_signal(signal.SIGWINCH)
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        child.kill()
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 @pytest.mark.simulated

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import faulthandler
 import functools
 import gc
@@ -31,6 +32,7 @@ _REPLACEMENTS = {
 }
 _KEEP_REAL = (__package__, "_pytest.timing", "posix", "_io")  # the import system uses the last two
 _LATE_IMPORTS = (f"{__package__}.etcd", "infctl_daemon.engine.sim.__main__", "httpcore", "anyio._backends._asyncio")
+_PR_SET_PDEATHSIG = 1
 _real_exit = os._exit
 
 
@@ -101,6 +103,7 @@ def simulate(function: Callable[[], T], seed: int = 0) -> T:
         if pid == 0:
             code = 1
             try:
+                ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
                 watchdog = functools.partial(faulthandler.dump_traceback_later, STUCK_SECONDS, exit=True, file=output)
                 kernel.on_progress.append(watchdog)
                 watchdog()

@@ -19,6 +19,7 @@ offsets: dict[str, float] = defaultdict(float)  # seconds by which a host's wall
 _entropy = random.Random()
 _real_datetime = dates.datetime
 _real_gmtime = time.gmtime
+_real_localtime = time.localtime
 _real_touch = Path.touch
 _real_utime = os.utime
 
@@ -59,6 +60,7 @@ REPLACEMENTS = {
     time.time: _time,
     time.time_ns: lambda: int(_time() * 1e9),
     time.gmtime: lambda seconds=None: _real_gmtime(_time() if seconds is None else seconds),
+    time.localtime: lambda seconds=None: _real_localtime(_time() if seconds is None else seconds),
     time.process_time: lambda: 0.0,
     time.thread_time: lambda: 0.0,
     time.sleep: kernel.sleep,

@@ -44,6 +44,8 @@ def _flock(file, operation: int) -> None:
     _real_flock(file, operation)
     if isinstance(file, int):
         own(file)
+    else:
+        kernel.current.process.resources[file] = file.close
 
 
 def _redirect(function):

@@ -25,6 +25,7 @@ BOOT_SECONDS = 1000.0  # the monotonic clock at the start; code may take 0 for "
 MIN_WAIT_SECONDS = 1e-6  # so that a loop around a tiny timeout ends
 MAX_LATENCY_SECONDS = 0.0004  # of a message in a data centre; the seed draws each one, and so decides races
 PROGRESS_SWITCHES = 2000  # about a second of CPU
+_IGNORED_SIGNALS = (signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH)
 
 now = BOOT_SECONDS
 switches = 0
@@ -89,7 +90,7 @@ class Process:
             self._pending_signals.append(number)
         elif number in self.handlers:
             Thread(self, self.handlers[number])
-        else:
+        elif number not in _IGNORED_SIGNALS:
             self.exit(-number)
 
     def _thaw(self) -> None:

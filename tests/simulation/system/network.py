@@ -11,6 +11,7 @@ import contextlib
 import errno
 import ipaddress
 import itertools
+import math
 import os
 import select
 import socket
@@ -75,20 +76,33 @@ def _getaddrinfo(host, port, *_, **__):
     return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (_resolve(host), int(port or 0)))]
 
 
+def _wait_before(deadline: float, descriptors=()) -> None:
+    if kernel.now >= deadline:
+        raise TimeoutError("timed out")
+    kernel.wait(None if deadline == math.inf else deadline - kernel.now, descriptors)
+
+
+def _wait_while_held(fd: int, deadline: float) -> None:
+    while _is_held(fd):
+        _held.append(kernel.current.wake)
+        _wait_before(deadline)
+
+
 def _blocking(method, events: int, flags_position: int = 1):
     """Let a socket's method wait in virtual time."""
 
     def call(self, *arguments):
+        may_wait = self._timeout != 0 and socket.MSG_DONTWAIT not in arguments[flags_position:]
+        deadline = kernel.now + (self._timeout or math.inf)
         while True:
+            if may_wait and events == select.EPOLLIN:
+                _wait_while_held(self.fileno(), deadline)
             try:
                 return method(self, *arguments)
             except BlockingIOError:
-                if self._timeout == 0 or socket.MSG_DONTWAIT in arguments[flags_position:]:
+                if not may_wait:
                     raise
-            began = kernel.now
-            kernel.wait(self._timeout, [(self.fileno(), events)])
-            if self._timeout is not None and kernel.now >= began + self._timeout:
-                raise TimeoutError("timed out")
+            _wait_before(deadline, [(self.fileno(), events)])
 
     return call
 
@@ -163,12 +177,16 @@ class Socket(socket.socket):
             if not super().getsockname():
                 self._bind_any_port()
             _connections[self.fileno()] = (kernel.current.process, _owners[name])
+        if self._timeout != 0:
+            _wait_while_held(self.fileno(), kernel.now + (self._timeout or math.inf))
         if _is_held(self.fileno()):
             _held.append(lambda: self._retry_connect(name))
             raise BlockingIOError(errno.EINPROGRESS, "in progress")
         super().connect(name)
 
     def _retry_connect(self, name: bytes) -> None:
+        if self._holders:  # the listener may be another process by now
+            _connections[self.fileno()] = (self._holders[0], _owners[name])
         if _is_held(self.fileno()):
             _held.append(lambda: self._retry_connect(name))
         else:
