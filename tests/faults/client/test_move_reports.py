@@ -15,7 +15,7 @@ import pytest
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 PROMPT_TOKENS = 3000
 SIM = ("--sim-decode-seconds", "0.04", "--max-total-tokens", "64000")

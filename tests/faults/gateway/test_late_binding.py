@@ -16,7 +16,12 @@ from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.network.net import free_ports
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 SLOTS = 4  # in each of two groups
 QUEUED = 32

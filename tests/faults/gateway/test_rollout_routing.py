@@ -17,7 +17,7 @@ from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.fakes.scripted_engines import WORD, Engine, Stage, staged
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.asyncio(loop_scope="module")]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -15,7 +15,12 @@ from tests.support.clients.stream_client import Seen, body, come_back, until, wa
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.network.net import free_ports
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 GROUPS = ("a", "b", "c", "d")
 TOKENS = 600  # six seconds, in which something can happen to it on a machine that stands still now and then

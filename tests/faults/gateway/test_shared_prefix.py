@@ -17,7 +17,12 @@ from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.network.net import free_ports
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 PREFIX = 20_000
 # The prefix takes more than the second of prefill that makes a worker busy, and four copies would not fit.

@@ -16,7 +16,12 @@ from tests.faults.gateway.test_rollout_routing import read_report, set_state
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.fakes.scripted_engines import WORD, staged
 
-pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.simulated,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(240),
+]
 
 MAX_STREAMS = 16
 TOKENS = 10
@@ -119,7 +124,7 @@ async def test_a_request_is_shed_with_all_its_choices(pool):
     await pool.finish(streams)
 
 
-@pytest.mark.parametrize("seconds", [0, pytest.param(12, marks=pytest.mark.simulated)])
+@pytest.mark.parametrize("seconds", [0, 12])
 async def test_session_stays_until_its_queue_is_full(pool, seconds):
     engines = [await pool.add(max_queued=3) for _ in range(2)]
     streams = await pool.send(4, session="chat")

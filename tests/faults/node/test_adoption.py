@@ -15,7 +15,7 @@ import pytest_asyncio
 
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
-from infctl.store.records.cluster import EndpointRecord, FaultNotice
+from infctl.store.records.cluster import EndpointRecord, FaultNotice, Restart
 from infctl.store.records.controller import ControllerPause
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.proc import exec_request, exit_records, ports, procfs
@@ -369,7 +369,7 @@ async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="recorded")
     slow = ["--sim-load-seconds", "120"]
-    await cluster.apply(cluster.spec(engine_args=slow))
+    await cluster.apply(cluster.spec(engine_args=slow, restart=Restart()))
     assert await cluster.noded.ended(40.0) == -signal.SIGKILL
     port = cluster.noded.known("a").port
     assert port and ports.is_free(port), "the engine loads"

@@ -175,6 +175,7 @@ async def test_history_without_settings(operator: Operator) -> None:
     assert (await crash(operator, old_replica)).model == "tiny"
 
 
+@pytest.mark.simulated
 async def test_promotion_applies_once(operator: Operator) -> None:
     """A to B and back to A are two canary rollouts in a row; only the first is promoted by hand."""
     await start(operator)
