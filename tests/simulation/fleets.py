@@ -17,6 +17,7 @@ import psutil
 
 from infctl.adapters.free_port import free_port, free_ports
 from infctl.client.serve.plan import LOAD_DEADLINE
+from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc.state_file import StateFile
 from tests.simulation.system import clocks, etcd, network
@@ -191,6 +192,7 @@ class Control(Fleet):
 
     async def _keep_running(self, number: int) -> None:
         flags = ("--model-path", str(self.folder / MODEL), "--port", str(self._ports[number]))
+        flags += ("--weight-version", content_revision(self.folder / MODEL))  # as under infctl; it decides the tokens
         flags += ("--max-running-requests", str(SLOTS), *self._engine_args)
         while True:
             engine = await self._spawn(f"engine{number}", "infctl_daemon.engine.sim", *flags)

@@ -28,6 +28,7 @@ SCALED_COSTS = (
     *COSTS,
     *("--sim-prefill-rate", "21000", "--sim-prefill-depth-factor", "41", "--chunked-prefill-size", "819"),
     *("--sim-kv-bytes-per-token", "370000", "--sim-first-token-seconds", "0"),
+    *("--sim-seed", "0"),  # the same answers in every fleet
 )
 # How far real processes may differ, whose code takes time.
 TOLERANCE = 0.25
