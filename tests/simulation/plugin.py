@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from _pytest.runner import runtestprotocol
 
+TIMEOUT_SECONDS = 1200  # in real time; CI gives simulations only the CPU that other tests leave
 _REPORTS = pytest.StashKey[list[pytest.TestReport]]()
 
 
@@ -67,6 +68,8 @@ def _simulate(items: list) -> list[list[pytest.TestReport]]:
 def pytest_collection_modifyitems(items):
     """Run simulations first, so that no fork inherits a real cluster."""
     items.sort(key=lambda item: not (is_simulated(item) or item.get_closest_marker("simulation")))
+    for item in filter(is_simulated, items):
+        item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS), append=False)
 
 
 @pytest.hookimpl(tryfirst=True)
