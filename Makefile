@@ -69,7 +69,7 @@ test: $(STAMP) ## Run the unit tests and one real rank failure (a few minutes; J
 
 # These tests spend most of their time waiting for processes, so they use more workers than cores.
 .PHONY: test-all
-test-all: JOBS ?= 4
+test-all: JOBS ?= 5
 test-all: $(STAMP) ## Run the tests on real processes that need no SGLang or root: faults, drills, CLI, conformance, properties
 	$(PYTEST) -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not (sglang or root or long or simulated)' $(BY_FILE) $(ARGS)
 
