@@ -13,6 +13,7 @@ from tests.soak.schedule import (
     ETCD_OUTAGES,
     GATEWAY_FAULTS,
     GATEWAY_KILLS,
+    ONLY_SIMULATED,
     VALKEY_OUTAGES,
     Kind,
     make_schedule,
@@ -124,5 +125,5 @@ def test_growth_ignores_the_warm_up():
 
 def test_a_longer_schedule_extends_a_shorter_one():
     schedule = make_schedule(Settings(7))
-    assert {fault.kind for fault in schedule} == set(Kind)
+    assert {fault.kind for fault in schedule} == set(Kind) - set(ONLY_SIMULATED)
     assert schedule == make_schedule(Settings(7, 3600))[: len(schedule)] != make_schedule(Settings(8))
