@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import statistics
 import time
 from collections import deque
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 from infctl.domain.routing.prefix import block_hashes
 from infctl.domain.routing.selection import Requirements
 from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
 from infctl_daemon.gateway.streams.ports import Placement
 from tests.support.clusters.in_process import in_process
@@ -37,10 +40,12 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             table.put_endpoint(record)
             table.set_load(name, number % 7)
 
+        conversations = Conversations(gateway.context, table)
+
         def decide(stream: Any) -> float:
             stream.job.blocks = None  # so that hashing counts
             began = time.thread_time()
-            prompt = PrefixLookup(table, deque(), stream)
+            prompt = PrefixLookup(table, deque(), conversations, stream)
             route: Any = table.candidates().route(Requirements("m"), table.cluster_load.load, policy=prompt.policy)
             assert prompt.choice(route.decoder).group == "g50"
             return (time.thread_time() - began) * 1000.0
@@ -52,7 +57,10 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
                 replica.cache.add(block_hashes(ids[: -1000 if launch == "g50" else SHARED]), 0, 0.0)
             request = SimpleNamespace(model="m", extra={}, images=[])
             job = SimpleNamespace(prompt_ids=ids, prompt_tokens=len(ids), adapter="", request=request)
-            stream = SimpleNamespace(
+            job.sampling = SimpleNamespace(task="")
+            stream = Mock(
+                id="",
+                ended=asyncio.Event(),
                 job=job,
                 tokens=[],
                 context=gateway.context,

@@ -157,7 +157,7 @@ class Writes:
             actor=CONTROLLER,
             reason=action.reason,
             at=now_text(),
-            parameters={"deadline_s": spec.drain.deadline, "below_min": action.below_min},
+            parameters={"deadline_s": spec.drain.deadline, "below_min": action.below_min, "faulty": action.is_faulty},
         )
         put = Put(self._keys.intent(intent.intent), encode(await with_timer(self._store, intent)))
         return [put, *notify(self._keys, [spec.node], intents=[intent.intent])]

@@ -16,7 +16,7 @@ from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records.cluster import EventRecord, FaultNotice
+from infctl.store.records.cluster import EndpointRecord, EventRecord, FaultNotice
 from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.admin.drain import GatewayDrain
@@ -65,6 +65,8 @@ from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.conversation_moves import ConversationMoves
+from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
@@ -79,6 +81,7 @@ from infctl_daemon.gateway.scheduler.slice_request import SliceSender
 from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 from infctl_daemon.gateway.scheduler.slots import Slots
 from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.scheduler.turns import Turns
 from infctl_daemon.gateway.scheduler.verdict_store import TTL_SECONDS, VerdictStore
 from infctl_daemon.gateway.server.launch_queue import LaunchQueue
 from infctl_daemon.gateway.server.listener import Listener
@@ -282,11 +285,17 @@ class Components:
         )
         slot_queue.slots.on_reports_due = slot_queue.wake
         self._build_crash_handling()
-        router = Router(table, self._trials, self.requests, slot_queue)
+        conversations = Conversations(context, table)
+        self._turns = Turns(context, table, conversations, slot_queue)
+        router = Router(table, self._trials, self.requests, registry, slot_queue, conversations)
         sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
         self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
-        self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
+        moves = self._conversation_moves = ConversationMoves(
+            context, table, registry, router, self.prefill_queue, conversations
+        )
+        self.prefill_queue.on_copy_ended = moves.on_copy_ended
+        self._peer_state = PeerState(context, table, self.admission, self.replays, conversations, self.store)
         pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
         self.detector = FailureDetector(
             context=context, table=table, registry=registry, router=router, admission=self.admission,
@@ -309,7 +318,9 @@ class Components:
         )  # fmt: skip
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
-        self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
+        self.load = LoadReport(
+            context, table, registry, self.detector.prefills, pairs.unpaired, conversations, moves.count_left
+        )
         self._poison = PoisonReport(context=context, trials=self._trials)
         self._probes = RolloutProbes(
             context=context,
@@ -320,12 +331,13 @@ class Components:
             load=self.load,
         )
         table.on_fault = self._on_fault
+        table.on_endpoint = self._on_endpoint
         # Telemetry comes first: the others forget a stream when it closes.
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
-        registry.observers += [self._trials, self.dispatcher, self._probes]
+        registry.observers += [self._trials, self.dispatcher, self._probes, conversations, moves]
 
     def _build_crash_handling(self) -> None:
         context = self.context
@@ -505,6 +517,10 @@ class Components:
 
     def _held_against(self, stream: Stream) -> tuple[int, int]:
         return self.replays.get_crash_marks(stream)
+
+    def _on_endpoint(self, record: EndpointRecord) -> None:
+        self._conversation_moves.endpoint_changed(record)
+        self.migrator.endpoint_changed(record)
 
     def _on_fault(self, notice: FaultNotice) -> None:
         if self.table.record(notice.launch) is not None:

@@ -43,6 +43,13 @@ KV_UPDATES = _counter(
     "Replies from KV feeds; gap and old-launch are rejected ones.",
     outcome=("snapshot", "changes", "gap", "old-launch", "failed"),
 )
+CONVERSATION_MOVES = _counter(
+    "conversation_moves",
+    "Contexts that were prefilled on another group ahead of their next step.",
+    reason=("drain", "balance"),
+    outcome=("moved", "dropped", "failed"),
+)
+WAITING_FOR_TURN = _gauge("cache_waiting_streams", "Those of the waiting streams that wait for room in a cache.")
 
 # overload
 ADMITTED = _counter("admitted_requests", "Admitted requests; each choice counts once.")
@@ -147,6 +154,13 @@ LEASES_LOST = _counter("lost_leases", "Times that the gateway lost its lease.")
 JOURNAL_LAG = _gauge("journal_waiting_writes", "Journal writes waiting to be sent to etcd.")
 JOURNAL_WRITTEN = _counter("journal_writes", "Values written to etcd.")
 JOURNAL_DROPPED = _counter("journal_dropped_writes", "Journal writes that were dropped.")
+
+# per pool
+POOL_CONTEXTS = _gauge(
+    "pool_live_context_ratio",
+    "Tokens of the pool's live conversations over those that its ready caches can keep. Near 1, steps wait for turns.",
+    pool=(),
+)
 
 # per model
 MODEL_GROUPS = _gauge("model_groups", "Ready groups that generate tokens for the model.", model=())

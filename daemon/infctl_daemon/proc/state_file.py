@@ -60,6 +60,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     node_rank: int = 0
     answer: list[int] = msgspec.field(default_factory=list)
     kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
+    cache_tokens: int = 0  # the same with its host tier
     prefix_cache: bool = True
     running_limit: int = 0  # learnt from the running engine; 0: unknown
     token_limit: int | None = None  # with `cache_salt`, learnt from the running engine; None: not yet

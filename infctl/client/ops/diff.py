@@ -35,7 +35,16 @@ class TakesEffect(StrEnum):
 # by top-level key; all other fields need a new launch
 _IMMEDIATE = frozenset(
     {"aliases", "minReady", "routing", "budgets", "restart", "drain", "standby", "xids", "gpuReset", "slo", "drills"}
-    | {"replicas", "spares", "placement", "autoscale", "rollout", "launchWaitSeconds", "seedRequests"}
+    | {
+        "replicas",
+        "spares",
+        "placement",
+        "autoscale",
+        "rollout",
+        "launchWaitSeconds",
+        "cacheWaitSeconds",
+        "seedRequests",
+    }
 )
 _MOVES = frozenset({"node", "hosts"})
 # what `template_hash` covers

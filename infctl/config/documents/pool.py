@@ -14,6 +14,7 @@ from infctl.config.documents.replicas import RolePart, RolloutPart
 from infctl.config.validation.check import Part
 from infctl.config.validation.values import AbsolutePath, Metadata, PlainText, ServedModel
 from infctl.config.validation.yaml_source import Document, Problem
+from infctl.domain.routing.conversations import CACHE_WAIT_SECONDS
 
 _DEFAULT_CANARY_TOKENS = 8
 _CANARY_PATH = ("spec", "canary")
@@ -55,6 +56,7 @@ class PoolPart(RolePart):
     routing: Literal["cache-aware", "least-loaded"] = "cache-aware"
     seed_requests: bool = False
     launch_wait_seconds: float = Field(default=0.0, ge=0, le=86_400)
+    cache_wait_seconds: float = Field(default=CACHE_WAIT_SECONDS, ge=0, le=3600)
     kv_store: KvStorePart | None = None
     budgets: BudgetsPart = Field(default_factory=BudgetsPart)
     canary: CanaryPart = Field(default_factory=CanaryPart)

@@ -54,6 +54,26 @@ def kv_tokens(settings: Settings) -> int:
     return _read_int(settings, "max_total_num_tokens")
 
 
+def cache_tokens(settings: Settings) -> int:
+    """Return how many tokens one scheduler can keep cached; 0 if the engine does not say, or has shared storage.
+
+    The host tier is written through, so it has a copy of what the device has.
+    """
+    device_tokens = kv_tokens(settings)
+    if shares_kv(settings):
+        return 0
+    if not settings.get("enable_hierarchical_cache"):
+        return device_tokens
+    match settings:
+        case {"hicache_size": int(size) | float(size), "internal_states": [{"memory_usage": {"kvcache": gib}}, *_]} if (
+            size > 0 and isinstance(gib, float) and gib > 0
+        ):
+            return int(device_tokens * max(1.0, size * 1e9 / (gib * 2**30)))
+        case {"hicache_ratio": int(ratio) | float(ratio)} if not settings.get("hicache_size"):
+            return int(device_tokens * max(1.0, ratio))
+    return 0
+
+
 def running_limit(settings: Settings, replicas: int) -> int:
     """Return how many requests the engine runs at once on all its data-parallel ranks; 0 if it does not say.
 

@@ -100,6 +100,10 @@ class Drain:
         """When to stop waiting for a replacement, so that half of the time is left for the streams."""
         return self.began + self.instants.stop / 2
 
+    def limit_conversations(self, now: float) -> float:
+        """Return for how long warm conversations may go on from the withdrawal. Their last steps need time too."""
+        return round(max(0.0, min(self.instants.hand_over, (self.began + self.instants.stop - now) / 2)), 1)
+
     @property
     def streams(self) -> int:
         """The remaining streams: the larger of the gateways' and the engine's counts, both of which lag."""
@@ -178,11 +182,11 @@ def _withdraw(drain: Drain) -> Step:
 
 
 def _advance_if_seen(drain: Drain, effects: tuple[DrainEffect, ...], now: float) -> Step:
-    """Advance once every live gateway has seen the drain; from then on no new streams arrive."""
+    """Advance once every live gateway has seen the drain; from then on only those that count conversations send."""
     all_have_seen = drain.gateways is not None and all(g.revision >= drain.revision for g in drain.gateways)
     if drain.stage is Stage.SEEING and all_have_seen:
         return replace(drain, stage=Stage.FINISHING, idle_stamps=()), effects
-    if drain.stage is Stage.FINISHING and any(g.streams for g in drain.gateways or ()):
+    if drain.stage is Stage.FINISHING and any(g.uses_launch for g in drain.gateways or ()):
         return replace(drain, idle_stamps=()), effects
     return drain, effects
 
@@ -190,7 +194,7 @@ def _advance_if_seen(drain: Drain, effects: tuple[DrainEffect, ...], now: float)
 def _on_engine_counted(drain: Drain, event: ev.EngineCounted, now: float) -> Step:
     counted = replace(drain, requests=event.requests)
     recount = (ev.SetTimer("count", RECOUNT_SECONDS),)
-    busy = event.requests != 0 or not event.stamps or any(g.streams for g in drain.gateways or ())
+    busy = event.requests != 0 or not event.stamps or any(g.uses_launch for g in drain.gateways or ())
     if drain.stage is not Stage.FINISHING or busy:
         return replace(counted, idle_stamps=()), recount
     if not drain.idle_stamps or len(drain.idle_stamps) != len(event.stamps):

@@ -20,6 +20,11 @@ class GatewayLoad:
     tokens: int = 0
     oldest_at: float = 0.0
     move_seconds: float = 0.0  # the prefill that other groups would need for these streams
+    conversations: int = 0  # it still sends their steps, until they have been moved
+
+    @property
+    def uses_launch(self) -> bool:
+        return bool(self.streams or self.conversations)
 
 
 @dataclass(frozen=True, slots=True)

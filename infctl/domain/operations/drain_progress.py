@@ -45,6 +45,8 @@ def _describe_wait(drain: Drain) -> str:
             behind = sorted(g.gateway for g in drain.gateways or () if g.revision < drain.revision)
             return f"gateways to stop routing: {', '.join(behind[:5])}" if behind else "gateways to stop routing"
         case Stage.FINISHING:
+            if conversations := max((g.conversations for g in drain.gateways or ()), default=0):
+                return f"{conversations} conversation{'' if conversations == 1 else 's'} to be handed over"
             holders = sorted(g.gateway for g in drain.gateways or () if g.streams)
             if holders:
                 return f"streams of {', '.join(holders[:5])}"

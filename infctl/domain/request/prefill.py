@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 CHUNK = 16384  # tokens: the most that engines prefill in one step
 MIN_SAMPLE_TOKENS = 1024  # tokens: below this the fixed cost of a step dominates
+MIN_PREFILL_SECONDS = 0.2  # for less, no step waits and no conversation is moved; it is a few decode steps
 MAX_STEP_SECONDS = 15.0  # so that a poor estimate cannot hide a frozen worker for long
 SAFETY_FACTOR = 1.5  # the rate is a mean, and a prompt's later chunks are slower
 

@@ -1,6 +1,6 @@
 """A gateway's quick estimate of whether the cluster would survive the loss of its busiest group.
 
-Coarser than `capacity`, which `infctl plan` uses: it sums the survivors' slots and rates and ignores the KV cache. It
+Coarser than `capacity`, which `infctl plan` uses: it sums the survivors' slots, rates and caches. It
 is optimistic, so an alert based on it is not a false alarm.
 """
 
@@ -17,13 +17,18 @@ RESUME_WITHIN_SECONDS = 10.0  # seconds for all streams to resume, as in `infctl
 
 
 class GroupUsage(NamedTuple):
-    """A ready group's load, slots and prefill tokens/s (None: not measured). Built for every group at each scrape."""
+    """A ready group's load, slots and prefill tokens/s (None: not measured). Built for every group at each scrape.
+
+    Its live conversations have `context_tokens`, and its caches can keep `cache_tokens` (0: unknown).
+    """
 
     model: str
     streams: int
     tokens: int
     places: int
     rate: float | None = None
+    context_tokens: int = 0
+    cache_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,5 +55,8 @@ def headroom(usages: Iterable[GroupUsage]) -> Headroom:
         seconds = lost.tokens / (rate * RECOVERY_PREFILL_SHARE) if rate else 0.0
         free = sum(max(0, group.places - group.streams) for group in survivors)
         survives &= bool(survivors) and lost.streams <= free and seconds <= RESUME_WITHIN_SECONDS
+        if all(group.cache_tokens for group in groups):
+            caches = [group.cache_tokens for group in groups]
+            survives &= sum(group.context_tokens for group in groups) <= sum(caches) - max(caches)
         longest = max(longest, seconds)
     return Headroom(survives, longest)

@@ -1,4 +1,4 @@
-"""Decides how the context of a moving stream reaches its target (ADR 27). Pure.
+"""Decides how the context of a moving stream, or a long new prompt, reaches its target (ADR 27). Pure.
 
 SGLang prefills before it decodes, so a target gets this work in rounds, and its own streams get a token after each.
 A context that is too long for a round goes in slices: requests for a growing prefix, which the target caches. The
@@ -26,11 +26,17 @@ RECOVERY_PREFILL_SHARE = 0.8
 
 
 class Source(IntEnum):
-    """The worker that a stream leaves, the most urgent first."""
+    """The worker that a stream leaves, in the order in which they get a round. Planned moves take only part of one."""
 
     LOST = 0
     STALLED = 1
     HEALTHY = 2
+    NONE = 3  # a new request
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the stream has a worker meanwhile."""
+        return self in (Source.STALLED, Source.HEALTHY)
 
 
 class Caching(Enum):
@@ -87,7 +93,7 @@ def decide(context: Context, current: Round) -> tuple[Step, int]:
     room = _count_room(context.source, current)
     fits = uncached <= room
     must_be_whole = context.caching is not Caching.SLICES
-    if context.source is Source.LOST:
+    if not context.source.is_alive:
         may_switch = fits or must_be_whole
     elif _has_short_tail(context, rate):
         may_switch = True
@@ -107,7 +113,7 @@ def decide(context: Context, current: Round) -> tuple[Step, int]:
 
 def _count_room(source: Source, current: Round) -> int:
     """Return how many tokens one more request may add to the round."""
-    limit = RECOVERY_ROUND_SECONDS if source is Source.LOST else MOVE_ROUND_SECONDS
+    limit = MOVE_ROUND_SECONDS if source.is_alive else RECOVERY_ROUND_SECONDS
     room = int((limit / current.gateways - current.seconds) * (current.rate or ASSUMED_RATE))
     if not current.rate:
         room = min(room, MIN_SLICE_TOKENS)  # the target may be a CPU
@@ -128,7 +134,7 @@ def _should_stay(context: Context, backlog: int, rate: float) -> bool:
 
 
 def is_short_request(uncached: int, rate: float | None) -> bool:
-    """Check whether a new request may go between the rounds of a recovery. Longer ones would starve it."""
+    """Check whether a new request may go whole, between the rounds. A longer one would stall the engine's streams."""
     return uncached <= max(MIN_SLICE_TOKENS, RECOVERY_ROUND_SECONDS * (rate or ASSUMED_RATE))
 
 

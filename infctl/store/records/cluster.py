@@ -8,6 +8,7 @@ import msgspec
 
 from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy, may_sleep
+from infctl.domain.routing.conversations import CACHE_WAIT_SECONDS
 from infctl.store.codec import Record
 from infctl.store.records.gpus import FindingRecord, GpuRecord
 from infctl.store.records.images import ImageSpec, PullStatus
@@ -89,6 +90,7 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     routing: str = "cache-aware"
     seed_requests: bool = False  # gateways give a seed to every sampled request without one
     launch_wait: float = 0.0  # how long requests without a worker may wait for a launch that is on its way
+    cache_wait: float = CACHE_WAIT_SECONDS  # how long a step may wait for room in a cache; 0: never
     roles: dict[str, RoleSpec] = msgspec.field(default_factory=dict)  # the groups that the controller keeps running
     rollout: RolloutPolicy = msgspec.field(default_factory=RolloutPolicy)
     restarted_at: str = ""  # set by `infctl rollout restart`; `apply` keeps it
@@ -413,6 +415,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     max_running: int
     max_queued: int
     kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
+    cache_tokens: int = 0  # what each can keep with its host tier; 0: unknown, or shared storage has more
     role: str = "unified"
     bootstrap_port: int = 0  # of a prefill worker, at the host of `url`: where decode workers find it, new per launch
     state: str = "ready"
@@ -426,6 +429,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     published_at: str = ""
     # during a drain: since when gateways should migrate running streams; "": not yet
     hand_over_at: str = ""
+    conversation_seconds: float = 0.0  # during a drain: how long its warm conversations may go on while they are moved
     hang_seconds: float = 300.0  # `spec.health.hangSeconds` of the launch
     # sent with every request, so that KV in shared storage belongs to one model identity; "": no shared storage
     cache_salt: str = ""
@@ -447,6 +451,10 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     silent_steps: int = 0  # decode steps between two frames of a stream, because of `--stream-interval`
     prefix_cache: bool = True  # False: the engine says that it keeps no prefix
     routes: list[str] = msgspec.field(default_factory=list)  # that gateways may relay, such as "POST /v1/score"
+
+    @property
+    def total_cache_tokens(self) -> int:
+        return self.cache_tokens * max(1, self.replicas * self.attention_ranks)
 
 
 class Secret(Record, frozen=True, kw_only=True):

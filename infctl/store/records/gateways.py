@@ -9,6 +9,7 @@ import msgspec
 from infctl.domain.operations.planner.cluster import ModelUse
 from infctl.domain.request.poison import PoisonCounts
 from infctl.store.codec import Record
+from infctl.store.records.conversations import ConversationReport
 from infctl.store.records.key_usage import KeyUsage
 
 KV_FEED_LOST = "kv-feed-lost"
@@ -55,6 +56,10 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     slowdown: float | None = None  # of a lasting straggler: how many times slower it decodes than its peers
     preparing: int = 0  # streams that are moving here and hold a slot; not among `streams`
     move_seconds: float = 0.0  # of a draining launch: the prefill that other groups would need for its streams
+    conversations: int = 0  # of a draining launch: those that still get their steps there, until they have been moved
+    # The live contexts that are at home there or wait for room, as far as it knows those of all gateways
+    context_tokens: int = 0
+    waiting_for_turn: int = 0  # its own streams that wait for room there
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):
@@ -91,6 +96,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     reserved_groups: list[str] = msgspec.field(default_factory=list)  # while idle, they are kept for a suspect's trial
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     avoided: dict[str, str] = msgspec.field(default_factory=dict)  # ready launches that it does not choose, and why
+    conversations: list[ConversationReport] = msgspec.field(default_factory=list)  # changed since its last record
     problems: list[GatewayProblem] = msgspec.field(default_factory=list)
     usage: list[KeyUsage] = msgspec.field(default_factory=list)
     started_at: str = ""

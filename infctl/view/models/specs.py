@@ -14,6 +14,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
+from infctl.domain.routing.conversations import CACHE_WAIT_SECONDS
 from infctl.store.records.cluster import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
 from infctl.store.records.gpus import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.records.kv_store import KvStore
@@ -25,6 +26,7 @@ _PATHS: dict[type, dict[str, str | None]] = {
     PoolSpec: {
         **dict.fromkeys(("v", "name", "roles", "restarted_at")),
         "launch_wait": "launch_wait_seconds",
+        "cache_wait": "cache_wait_seconds",
         "disruptions": "budgets.disruptions",
         "recovery_tokens": "budgets.recovery_tokens",
         "canary_prompt": "canary.prompt",
@@ -241,6 +243,7 @@ class PoolSpecView(_SpecView, frozen=True, kw_only=True):
     routing: str
     seed_requests: bool = False
     launch_wait_seconds: float = 0.0
+    cache_wait_seconds: float = CACHE_WAIT_SECONDS
     kv_store: KvStoreSpecView | UnsetType = UNSET
     budgets: BudgetsView
     canary: CanaryView

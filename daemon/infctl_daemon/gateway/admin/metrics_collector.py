@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.machine import Phase
 from infctl.domain.routing.headroom import GroupUsage, headroom
 from infctl.domain.routing.prefix import BLOCK
@@ -68,6 +69,7 @@ class GatewayMetricsCollector:
             of.CONNECTIONS_REFUSED: status.clients.refused,
             of.QUEUED: admission["waiting"],
             of.WAITING_FOR_SLOT: admission["waiting_for_slot"],
+            of.WAITING_FOR_TURN: len(status.load.conversations.waiting),
             of.QUEUE_LIMIT: status.admission.bounds.queued,
             of.RETRY_BUDGET: admission["retries_left"],
             of.REPLAYS_WAITING: status.recovery_stats()["waiting"],
@@ -96,7 +98,19 @@ class GatewayMetricsCollector:
             of.CALLERS_REFUSED: _select_counters(counters, "refused_"),
             of.DROPPED: _select_counters(counters, "dropped_"),
             of.RETRIES: {("allowed",): counters.get("retries", 0), ("refused",): counters.get("retries_refused", 0)},
+            of.POOL_CONTEXTS: self._read_live_contexts(),
         }
+
+    def _read_live_contexts(self) -> Rows:
+        table = self._status.table
+        by_launch = self._status.load.conversations.count_tokens()
+        contexts: Counter[str] = Counter()
+        caches: Counter[str] = Counter()
+        for endpoint in table.endpoints():
+            contexts[endpoint.pool] += by_launch[endpoint.launch]
+            if endpoint.state is EndpointState.READY and endpoint.role is Role.UNIFIED:
+                caches[endpoint.pool] += sum(replica.cache_tokens for replica in table.prefixes[endpoint.launch])
+        return {(pool,): round(contexts[pool] / tokens, 3) for pool, tokens in caches.items() if tokens}
 
     def _read_groups(self) -> Iterator[Family]:
         """Yield the metrics of the groups in the routing table."""

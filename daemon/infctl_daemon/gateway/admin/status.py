@@ -141,6 +141,7 @@ class GatewayStatus:
             crash_loads=self.replays.trials.report_crash_loads(),
             reserved_groups=self.replays.trials.report_reserved_groups(),
             avoided=self.load.list_avoided(),
+            conversations=self.load.conversations.take_report(),
             problems=self.load.list_problems(),
             usage=self.usage.list_recent(),
             started_at=self._started_at,

@@ -8,7 +8,6 @@ import structlog
 
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import OWN_BREAKS, Break
-from infctl.domain.routing.slices import Source
 from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.output_stall import OutputStallDetector
@@ -116,7 +115,7 @@ class FailureDetector(StreamObserver):
             spends = False  # the trouble is our own
         elif not preparation.route.prefill:  # either half of a pair may be healthy
             self.breakers.on_failure(launch, kind, why)
-        if preparation.move.source is not Source.LOST:
+        if preparation.move.source.is_alive:
             self.migrator.on_slice_failed(preparation, launch, may_be_cause=spends and kind is not Break.OVERLOADED)
             return
         stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))

@@ -93,6 +93,7 @@ class GenerationJob:
     eos_ids: Sequence[int] = ()
     cached: int = 0  # prompt tokens that its first worker had cached
     cached_details: dict[str, Any] | None = None  # the same by cache tier
+    sliced: int = 0  # prompt tokens that slices have put into the cache since
     meta: dict[str, Any] | None = None  # the engine's last `meta_info`, if it finished at this gateway
     tokenizer_path: str = ""  # on its latest worker; see `Revisions`
     image_tokens: int = 0  # what the engine adds to `prompt_ids`; the request's estimate until the first token
@@ -104,6 +105,12 @@ class GenerationJob:
 
     def context_ids(self, output_ids: Sequence[int]) -> Sequence[int]:
         return pack_ids(self.prompt_ids) + pack_ids(output_ids)
+
+    def record_cached(self, tokens: int, details: dict[str, Any] | None) -> None:
+        """Take an engine's count of cached prompt tokens, unless the request's own slices account for it."""
+        if tokens > self.sliced:
+            self.cached = min(tokens, self.prompt_tokens)
+            self.cached_details = details
 
     def deltas_between(self, start: int, end: int | None) -> list[Delta]:
         """Return what the engine parsed from these output tokens."""

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from infctl.domain.model import Endpoint
 from infctl.domain.request.prefill import PrefillRate
+from infctl.domain.routing.conversation_table import Place
+from infctl.domain.routing.policies.cache_aware import ASSUMED_RATE
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.prefix_cache import PrefixCache
 from infctl.domain.routing.prefix_holds import PrefixHolds
@@ -35,21 +37,26 @@ class Replica:
     """One prefix cache. `endpoint` stands for it where a policy chooses among the replicas of a group.
 
     Of our requests, `running` are on it. Of its `kv_tokens` they need the prompt blocks in `holds`, and up to
-    `reserved` more. `waiting` of them have no first token yet and need `pending` tokens of prefill.
+    `reserved` more. `waiting` of them have no first token yet and need `pending` tokens of prefill. With its host
+    tier it can keep `cache_tokens`; 0 if that is unknown, or the engine has shared storage.
     """
 
     number: int
     endpoint: Endpoint
+    launch: str = ""
     salt: str = ""  # the endpoint's `cache_salt`
     cache: PrefixCache = field(default_factory=PrefixCache)
     holds: PrefixHolds = field(default_factory=PrefixHolds)
     running: int = 0
     pending: int = 0
     reserved: int = 0
-    backlog: int = 0  # tokens that moving streams need; new requests go between their slices
-    replays: int = 0  # those moving streams that have lost their worker
+    backlog: int = 0  # tokens that are to be prefilled in slices; short requests go in between
+    replays: int = 0  # the streams among them that have lost their worker
+    sliced_prompts: int = 0  # the new requests among them
     kv_tokens: int = 0
+    cache_tokens: int = 0
     rate: float | None = None
+    pool_rates: dict[str, float] = field(default_factory=dict)  # the latest of any replica, by pool
     _prefills: set[Prefill] = field(default_factory=set)
     _prefill_rate: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
@@ -60,6 +67,20 @@ class Replica:
     @property
     def waiting(self) -> int:
         return len(self._prefills)
+
+    @property
+    def place(self) -> Place:
+        return self.launch, self.number
+
+    @property
+    def expected_rate(self) -> float:
+        """An idle engine is not polled, so it may have no rate of its own."""
+        return self.rate or self.pool_rates.get(self.endpoint.pool, ASSUMED_RATE)
+
+    @property
+    def has_enough_to_slice(self) -> bool:
+        """Whether another long prompt would only wait here. One in reserve keeps the engine busy."""
+        return bool(self.replays) or self.sliced_prompts > 1
 
     def begin_prefill(self, prefill: Prefill) -> None:
         last = prefill.cached // BLOCK - 1
@@ -114,6 +135,8 @@ class Replica:
             load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6
         )
         self.rate = self._prefill_rate.rate
+        if self.rate:
+            self.pool_rates[self.endpoint.pool] = self.rate
         self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
         self._polled_at = now
         self._used_tokens = load.num_used_tokens
@@ -122,7 +145,7 @@ class Replica:
         other_tokens = (load.num_waiting_uncached_tokens or 0) - own_tokens
         self._others_until = now + other_tokens / self.rate if self.rate else 0.0
         self.kv_tokens = load.max_total_num_tokens or self.kv_tokens
-        self.cache.capacity = (load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity
+        self.cache.capacity = max(self.cache_tokens, load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity
 
 
 class PrefixIndex(dict[str, list[Replica]]):
@@ -131,6 +154,7 @@ class PrefixIndex(dict[str, list[Replica]]):
     def __init__(self) -> None:
         super().__init__()
         self.followed: set[str] = set()
+        self._pool_rates: dict[str, float] = {}
 
     def observe(self, launch: str, loads: Iterable[EngineLoad], now: float) -> None:
         """Take the prefill rates, queues and cache sizes from a launch's `/v1/loads`."""
@@ -139,11 +163,14 @@ class PrefixIndex(dict[str, list[Replica]]):
             if 0 <= (number := load.dp_rank or 0) < len(replicas):
                 replicas[number].observe(load, now)
 
-    def add(self, endpoint: Endpoint, replicas: int, salt: str, kv_tokens: int = 0) -> None:
-        if endpoint.launch not in self:
-            self[endpoint.launch] = [Replica(n, _make_replica_endpoint(endpoint, n, replicas)) for n in range(replicas)]
-        for replica in self[endpoint.launch]:
+    def add(self, endpoint: Endpoint, replicas: int, salt: str, kv_tokens: int = 0, cache_tokens: int = 0) -> None:
+        launch = endpoint.launch
+        if launch not in self:
+            self[launch] = [Replica(n, _make_replica_endpoint(endpoint, n, replicas), launch) for n in range(replicas)]
+        for replica in self[launch]:
             replica.salt = salt
+            replica.pool_rates = self._pool_rates
+            replica.cache_tokens = cache_tokens
             replica.kv_tokens = kv_tokens or replica.kv_tokens
 
 

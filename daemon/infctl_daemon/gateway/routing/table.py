@@ -175,6 +175,10 @@ class RoutingTable:
     def longest_launch_wait(self) -> float:
         return max((pool.launch_wait for pool in self._pools.values()), default=0.0)
 
+    def max_cache_wait(self, pool: str) -> float:
+        """Return for how long a step may wait for room in one of the pool's caches."""
+        return self._pools[pool].cache_wait if pool in self._pools else 0.0
+
     def pool(self, name: str) -> PoolSpec | None:
         return self._pools.get(name)
 
@@ -380,7 +384,7 @@ class RoutingTable:
         self.known_routes.update(record.routes)
         self._views[record.group] = self._make_view(record)
         caches = max(1, record.replicas * record.attention_ranks)
-        self.prefixes.add(self._views[record.group], caches, record.cache_salt, record.kv_tokens)
+        self.prefixes.add(self._views[record.group], caches, record.cache_salt, record.kv_tokens, record.cache_tokens)
         self.longest_context = max(self.longest_context, record.context_length)
         self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from infctl.domain.model import CHAT, Endpoint, EndpointState, Role
+from infctl.domain.model import CHAT, Endpoint, EndpointState, Role, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import answering, by_variant, longest_context
@@ -46,6 +46,12 @@ class Variants:
             if variants:  # misses are not cached: clients may send any name
                 self._cache[model, pin] = variants
         return variants if len(variants) < 2 else sorted(variants, key=self._rank)
+
+    def of_draining(self, model: str, variant: Variant | None) -> list[ServedVariant]:
+        """Return the variant if only draining groups have it. These still take the steps of warm conversations."""
+        members = [other for other in self._table.endpoints() if (other.model, other.variant) == (model, variant)]
+        is_draining = members and all(endpoint.state is EndpointState.DRAINING for endpoint in members)
+        return [self._describe_variant(members)] if is_draining else []
 
     def best(self, model: str) -> ServedVariant:
         """Return the variant that a new request would try first. Raises ClientError."""

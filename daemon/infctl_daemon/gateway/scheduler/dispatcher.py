@@ -7,9 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import structs
+
 from infctl.domain.engine.embedding import can_serve
 from infctl.domain.ids import FIRST, Epoch, engine_rid
-from infctl.domain.model import CONTINUED, Variant
+from infctl.domain.model import CONTINUED, EndpointState, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
@@ -18,7 +20,7 @@ from infctl.domain.request.replay import Continue, FinishHere, plan_replay, requ
 from infctl.domain.request.trace_context import TraceParent
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.selection import NoRoute, why_not
-from infctl.domain.routing.slices import Source
+from infctl.domain.routing.slices import Caching, Source
 from infctl.store import stamp
 from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.routing_choice import RoutingChoice
@@ -37,7 +39,7 @@ from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.prefix_lookup import Booking, PrefixLookup
-from infctl_daemon.gateway.scheduler.preparation import Move
+from infctl_daemon.gateway.scheduler.preparation import Move, choose_caching
 from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
@@ -121,11 +123,11 @@ class Dispatcher(StreamObserver):
         self.registry.add(stream)
         return stream
 
-    def choose_variant(self, prepared: PreparedRequest) -> Variant:
+    def choose_variant(self, prepared: PreparedRequest) -> Variant | None:
         """Return the variant of the worker that the router would choose among those of all variants."""
         state = machine.Request(id="", deadline=prepared.arrived_at)
         draft = self.new_stream(state, prepared.jobs[0], prepared.served, prepared.contracts[0], prepared.caller)
-        return self.router.choose_variant(draft) or prepared.served.variant
+        return self.router.choose_variant(draft, has_one_choice=len(prepared.jobs) == 1)
 
     def dispatch(
         self, stream: Stream, effect: ev.Dispatch
@@ -160,14 +162,28 @@ class Dispatcher(StreamObserver):
         if (outcome := self._check_route(stream, effect, route, prompt)) is not None:
             return outcome
         self.admission.slot_queue.sent(stream, choice.cached)
-        # Slots pace new and refused requests, and a relayed one has no prompt that could be prefilled in slices.
-        if not is_replay(stream) or job.sampling.task:
-            return self._send(stream, epoch, route, prompt, choice)
         now = self.context.now()
-        switch = ev.PreparationEnded(epoch, now)
-        move = Move(Source.LOST, switch, stream.placement.launch, stream.state.lost, len(stream.tokens), now)
-        self.replays.start_trial(stream, self.prefill_queue.add(stream, move, route, prompt).launches)
+        if is_replay(stream) and not job.sampling.task:  # a relayed request has no prompt that could be sliced
+            switch = ev.PreparationEnded(epoch, now)
+            move = Move(Source.LOST, switch, stream.placement.launch, stream.state.lost, len(stream.tokens), now)
+        elif prompt.would_stall(route.decoder) and self._can_slice(stream, route):
+            move = Move(Source.NONE, ev.Dequeued(epoch), "", "", 0, now)
+        else:
+            return self._send(stream, epoch, route, prompt, choice)
+        prompt.settle_on(route.prefill or route.decoder)
+        preparation = self.prefill_queue.add(stream, move, route, prompt)
+        if move.source is Source.NONE:
+            preparation.choice = structs.replace(choice, sliced=True)
+            stream.placement = structs.replace(stream.placement, routing=preparation.choice)
+        self.replays.start_trial(stream, preparation.launches)
         return Queued()
+
+    def _can_slice(self, stream: Stream, route: Route) -> bool:
+        """The prefill queue gives up a target that is not ready, and there may be no other."""
+        launch = route.decoder.launch
+        record = self.table.record(launch)
+        is_ready = self.table.candidates().states.get(launch) is EndpointState.READY
+        return is_ready and record is not None and choose_caching(stream, route, record) is Caching.SLICES
 
     def _explain(self, stream: Stream, effect: ev.Dispatch, no_route: NoRoute) -> ev.NoWorker:
         model = stream.job.request.model
@@ -258,6 +274,7 @@ class Dispatcher(StreamObserver):
         attempt.upstream.start(*address(record.url), self._tls_for(record), self.poller, self.pool)
         self.context.metrics.count(ATTEMPTS)
         self.registry.attempt_started(attempt)
+        prompt.settle_on(route.prefill or worker)
         if (booking := prompt.record_sent(route.prefill or worker)) is not None:
             self._bookings[attempt] = booking
         if prefill is not None:

@@ -60,7 +60,6 @@ class Migrator:
     _known_launches: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.table.on_endpoint = self.endpoint_changed
         self.table.on_capacity = self.wake
 
     def move(self, stream: Stream, by: str, to: str = "", *, is_named: bool = False) -> NotMigrated | None:
@@ -144,7 +143,7 @@ class Migrator:
             if launch not in preparation.launches or not self.queue.has_slice(preparation):
                 continue
             self.queue.drop(preparation)
-            if preparation.move.source is Source.LOST:
+            if not preparation.move.source.is_alive:
                 stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))
                 interrupted.append(stream)
             else:
@@ -154,10 +153,10 @@ class Migrator:
     def _route_again(self, preparation: Preparation, avoid: tuple[str, ...] = ()) -> None:
         """Find a target for the stream of a closed preparation."""
         move = preparation.move
-        if move.source is Source.LOST:
-            preparation.stream.feed(move.switch)
-        else:
+        if move.source.is_alive:
             self._prepare(preparation.stream, replace(move, avoid=move.avoid + avoid))
+        elif move.switch is not None:
+            preparation.stream.feed(move.switch)
 
     async def run(self) -> None:
         while True:
@@ -213,7 +212,9 @@ class Migrator:
 
     def _has_alternative(self, preparation: Preparation) -> bool:
         move = preparation.move
-        exclude = () if move.source is Source.LOST else (move.origin, *move.avoid)
+        if move.source is Source.NONE and preparation.stream.caller.pin:
+            return False
+        exclude = (move.origin, *move.avoid) if move.source.is_alive else ()
         return not move.to and self.router.alternative(preparation.stream, exclude, urgent=True) is not None
 
     # drains
@@ -239,9 +240,15 @@ class Migrator:
             if self.table.record(launch) is None:
                 del self.draining[launch]
                 continue
-            streams = [stream for stream in self.registry.streams_on(launch) if stream.preparation is None]
+            streams = [stream for stream in self.registry.streams_on(launch) if self._is_due_to_move(stream)]
             if moved := sum(self.move(stream, _name_drain(group)) is None for stream in streams):
                 log.info("drain.handed_over", group=group, launch=launch, moved=moved, left=len(streams) - moved)
+
+    def _is_due_to_move(self, stream: Stream) -> bool:
+        """A step that was sent to the draining launch stays, while the contexts of its conversations are copied."""
+        routing = stream.placement.routing
+        is_invited = routing is not None and routing.by == "drain"
+        return stream.preparation is None and not (is_invited and self.router.is_leaving(stream.placement.launch))
 
 
 def _name_drain(group: str) -> str:

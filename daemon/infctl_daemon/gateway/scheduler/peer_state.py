@@ -17,6 +17,7 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 
 log = structlog.get_logger()
@@ -27,8 +28,15 @@ class PeerState:
     """Call `refresh` every few seconds, so that stale reports expire."""
 
     def __init__(
-        self, context: GatewayContext, table: RoutingTable, admission: Admission, replays: ReplayQueue, store: Store
+        self,
+        context: GatewayContext,
+        table: RoutingTable,
+        admission: Admission,
+        replays: ReplayQueue,
+        conversations: Conversations,
+        store: Store,
     ) -> None:
+        self._conversations = conversations
         self._context = context
         self._table = table
         self._admission = admission
@@ -77,6 +85,8 @@ class PeerState:
                 self._context.sibling_peers[name] = record.peer
             elif name != self._context.name and within_reach(record.peer, record.loopback, self._context.loopback):
                 self._context.other_peers[name] = record.peer
+            if name != self._context.name:
+                self._conversations.add_reports(record.conversations)
             load = {launch: status.streams + status.preparing for launch, status in record.launches.items()}
             preparing = {launch: status.preparing for launch, status in record.launches.items() if status.preparing}
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}

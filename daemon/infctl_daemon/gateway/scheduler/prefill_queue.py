@@ -1,4 +1,4 @@
-"""Sends the contexts of moving streams to their targets, round by round. The rules are in `domain.routing.slices`.
+"""Sends moving contexts and long new prompts to their targets, round by round (`domain.routing.slices`).
 
 Invariants: a preparation holds a slot on its target and has at most one slice in flight. Closing it aborts that slice
 and frees the slot. A stream's switch is an event of its own machine, so one attempt alone commits tokens (R3).
@@ -70,7 +70,8 @@ class _Target:
 class PrefillQueue(StreamObserver):
     """Call `check` a few times a second. The dispatcher takes a finished preparation from `switching`.
 
-    `on_freed` is called when new requests may fit, and `on_failure` with a preparation that has been closed.
+    `on_freed` is called when new requests may fit. `on_failure` and `on_copy_ended` get a preparation that has been
+    closed. A copy belongs to its caller and may outlast its stream, so it is not among `preparations`.
     """
 
     context: GatewayContext
@@ -79,6 +80,7 @@ class PrefillQueue(StreamObserver):
     sender: SliceSender
     on_freed: Callable[[], None]
     on_failure: Callable[[Preparation, SliceFailure], None] = lambda preparation, failure: None
+    on_copy_ended: Callable[[Preparation, bool], None] = lambda preparation, is_cached: None
     switching: dict[Stream, Preparation] = field(default_factory=dict)
     preparations: dict[Stream, Preparation] = field(default_factory=dict)
     _targets: dict[Replica, _Target] = field(default_factory=dict)
@@ -86,7 +88,7 @@ class PrefillQueue(StreamObserver):
     _due: set[_Target] = field(default_factory=set)
 
     def add(self, stream: Stream, move: Move, route: Route, prompt: PrefixLookup) -> Preparation:
-        """Start preparing `route` for a stream that has no other preparation."""
+        """Start preparing `route` for a stream that has no other preparation, or a copy of its context."""
         worker = route.prefill or route.decoder
         record = self.table.record(worker.launch)
         assert record is not None
@@ -95,24 +97,26 @@ class PrefillQueue(StreamObserver):
         blocks, space = prompt.hold_on(replica)
         preparation = Preparation(
             stream=stream, move=move, route=route, choice=choice, replica=replica, blocks=blocks, space=space,
-            caching=choose_caching(stream, route, record), on_close=self._remove,
+            caching=choose_caching(stream, route, record, is_copy=move.switch is None), on_close=self._remove,
         )  # fmt: skip
         if replica not in self._targets:
             self._targets[replica] = _Target(worker.launch, replica, self.context.now())
             self.table.endpoints_changed.set()  # publishes our record, so that peers shorten their rounds
-        stream.preparation = self.preparations[stream] = preparation
         self._targets[replica].waiting[preparation] = None
         self._reserve(preparation, 1)
         preparation.update_backlog()
-        self.registry.state_changed(stream)
+        if not preparation.is_copy:
+            stream.preparation = self.preparations[stream] = preparation
+            self.registry.state_changed(stream)
         self._wake(self._targets[replica])
         return preparation
 
     def _remove(self, preparation: Preparation) -> None:
         stream = preparation.stream
         target = self._targets[preparation.replica]
-        stream.preparation = None
-        del self.preparations[stream]
+        if not preparation.is_copy:
+            stream.preparation = None
+            del self.preparations[stream]
         del target.waiting[preparation]
         self._close_slice(target, preparation)
         self._reserve(preparation, -1)
@@ -124,6 +128,8 @@ class PrefillQueue(StreamObserver):
         preparation.replica.running += change
         if preparation.move.source is Source.LOST:
             preparation.replica.replays += change
+        elif preparation.move.source is Source.NONE:
+            preparation.replica.sliced_prompts += change
         for launch in preparation.launches:
             self.registry.reserve(launch, change)
 
@@ -157,10 +163,10 @@ class PrefillQueue(StreamObserver):
         return self.registry.pending_prefill(launch) + sum(current.tokens for current in rounds if current.slices)
 
     def stats(self) -> dict[str, int]:
-        lost = sum(preparation.move.source is Source.LOST for preparation in self.preparations.values())
+        sources = Counter(preparation.move.source for preparation in self.preparations.values())
         return {
-            "waiting": lost,
-            "preparing": len(self.preparations) - lost,
+            "waiting": sources[Source.LOST],
+            "preparing": sources[Source.STALLED] + sources[Source.HEALTHY],
             "tokens_in_flight": self._tokens_in_flight.total(),
         }
 
@@ -173,9 +179,16 @@ class PrefillQueue(StreamObserver):
                 target.round.attempts.clear()  # they wait for a grammar, a transfer or memory, which others need not
                 self._end_decode_step(target)
             if overdue > SLICE_TIMEOUT_SECONDS:
-                for request in list(target.round.slices.values()):
-                    request.fail(SliceFailure(target.launch, Break.FROZEN, "a slice got no answer", spends=False))
+                for preparation in list(target.round.slices):
+                    self._time_out(target, preparation)
             self._wake(target)
+
+    def _time_out(self, target: _Target, preparation: Preparation) -> None:
+        if preparation.move.source is Source.NONE:  # a new request may wait for as long as its own timeout allows
+            self._close_slice(target, preparation)
+            preparation.give_up_caching()
+        elif (request := target.round.slices.get(preparation)) is not None:
+            request.fail(SliceFailure(target.launch, Break.FROZEN, "a slice got no answer", spends=False))
 
     def first_token(self, stream: Stream) -> None:
         self._on_attempt_left_queue(stream.attempt)
@@ -233,7 +246,7 @@ class PrefillQueue(StreamObserver):
         """An engine decodes while our next round is on its way, unless other rounds keep it prefilling."""
         if preparation.route.prefill:
             return False
-        if preparation.move.source is not Source.LOST:
+        if preparation.move.source.is_alive:
             return True  # a new request could join two rounds into one pause, and this move is in no hurry
         knows_peers = self.table.cluster_load.peer_load.gateways > 0
         has_several_ranks = preparation.choice.replica is not None
@@ -249,12 +262,16 @@ class PrefillQueue(StreamObserver):
     def _fill_round(self, target: _Target) -> None:
         for preparation in target.waiting:
             preparation.update_backlog()
+        is_full_for_moves = False
         for preparation in sorted(target.waiting, key=_order_of):
-            if preparation not in target.waiting or not self._is_ready(target, preparation):
+            is_planned = preparation.move.source is Source.HEALTHY
+            if preparation not in target.waiting or (is_planned and is_full_for_moves):
                 continue
             try:
-                if self._take_step(target, preparation) is Step.END_ROUND:
-                    break
+                if self._is_ready(target, preparation) and self._take_step(target, preparation) is Step.END_ROUND:
+                    if not is_planned:
+                        break
+                    is_full_for_moves = True
             except Exception as error:
                 preparation.stream.on_internal_error(error)
         for preparation in target.waiting:
@@ -276,6 +293,8 @@ class PrefillQueue(StreamObserver):
 
     def _has_room(self, preparation: Preparation) -> bool:
         """Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there."""
+        if preparation.move.source is Source.NONE:
+            return True  # it is one of those, and would lose its place to later ones
         if not preparation.replica.has_memory_for(preparation.uncached + preparation.computed, self.context.now()):
             return False
         if preparation.move.source is Source.LOST:
@@ -299,10 +318,12 @@ class PrefillQueue(StreamObserver):
         step, end = decide(context, so_far)
         if step in (Step.SKIP, Step.END_ROUND):
             return step
+        if step is Step.SWITCH and preparation.is_copy:
+            self._end_copy(preparation, is_cached=preparation.caching is not Caching.NONE)
+            return step
         new_tokens = end - context.cached
-        is_in_budget = fits(
-            new_tokens, self._tokens_in_flight[decoder.model], self.table.recovery_tokens(decoder.model)
-        )
+        budget = 0 if context.source is Source.NONE else self.table.recovery_tokens(decoder.model)
+        is_in_budget = fits(new_tokens, self._tokens_in_flight[decoder.model], budget)
         target.awaits_queue = self._is_engine_queue_full(target, preparation)
         if target.awaits_queue or not is_in_budget:
             return Step.END_ROUND
@@ -332,11 +353,16 @@ class PrefillQueue(StreamObserver):
             self.context.metrics.count(BROKEN, Break.FROZEN)
         preparation.close()
         self.switching[stream] = preparation
+        assert preparation.move.switch is not None
         stream.feed(preparation.move.switch)
         self.switching.pop(stream, None)
         if stream.attempt is not None and stream.attempt.silent:
             current.attempts.add(stream.attempt)
-            current.has_switch |= source is not Source.LOST
+            current.has_switch |= source.is_alive
+
+    def _end_copy(self, preparation: Preparation, *, is_cached: bool) -> None:
+        preparation.close()
+        self.on_copy_ended(preparation, is_cached)
 
     # slices
     def _send_slice(self, target: _Target, preparation: Preparation, end: int) -> None:
@@ -352,6 +378,14 @@ class PrefillQueue(StreamObserver):
         if request.failure is None:
             target.round.computed += request.end - request.found_cached
             preparation.record_slice(request.end, request.found_cached, self.context.now(), was_whole=was_whole)
+            if not (preparation.stream.tokens or preparation.move.source.is_alive):
+                job = preparation.stream.job
+                job.record_cached(request.found_cached, request.cached_details)
+                job.sliced = request.end + 1  # its first output token may equal the prompt's next
+        elif preparation.is_copy:
+            if request.failure.kind is Break.ERROR_FRAME:
+                preparation.give_up_caching()
+            self._end_copy(preparation, is_cached=False)
         elif request.failure.kind is Break.ERROR_FRAME and preparation.move.source is not Source.HEALTHY:
             preparation.give_up_caching()  # only its attempt can tell whether the worker refuses the request itself
         else:
@@ -370,9 +404,14 @@ class PrefillQueue(StreamObserver):
 
 
 def _order_of(preparation: Preparation) -> tuple[int, ...]:
-    """Within a class the least work goes first, so that each context is finished before the next one begins."""
+    """Within a class the least work goes first, so that each context is finished before the next one begins.
+
+    New requests keep their order instead, or a long one might never start.
+    """
     stream = preparation.stream
     rank, tokens_left = urgency(stream.caller.options.priority, stream.job.sampling.max_new - len(stream.tokens))
+    if preparation.move.source is Source.NONE:
+        return preparation.move.source, rank
     return preparation.move.source, rank, preparation.uncached // MIN_SLICE_TOKENS, tokens_left
 
 

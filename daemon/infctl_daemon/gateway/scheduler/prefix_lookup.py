@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 
-from infctl.domain.model import Endpoint, Role
+from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.routing.conversation_table import Conversation
+from infctl.domain.routing.conversations import MIN_TOKENS, is_costly, must_wait
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
 from infctl.domain.routing.policies.session import by_session
-from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
-from infctl.domain.routing.slices import is_short_request
+from infctl.domain.routing.prefix import BLOCK, block_hashes
+from infctl.domain.routing.slices import RECOVERY_ROUND_SECONDS, is_short_request
 from infctl.domain.routing.slots import RESERVED_OUTPUT_TOKENS
 from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.routing.prefix_index import Prefill, Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.conversations import Conversations, find_namespace
 from infctl_daemon.gateway.streams.stream import Stream
-from infctl_daemon.gateway.upstream.request import cache_salt
 
 MAX_RECENT_PROMPTS = 32  # prompts among which a prefix's popularity is counted
 MAX_OTHER_LAUNCHES = 4  # other launches whose prefixes a stream's record names
@@ -79,9 +81,14 @@ class Booking:
 
 
 class PrefixLookup:
-    """The prompt of one attempt, including the tokens that a replay continues from."""
+    """The prompt of one attempt, including the tokens that a replay continues from.
 
-    def __init__(self, table: RoutingTable, recent: RecentPrompts, stream: Stream) -> None:
+    `home` is the cache of a new request's conversation, if that is worth staying with and has most of the prompt.
+    """
+
+    def __init__(
+        self, table: RoutingTable, recent: RecentPrompts, conversations: Conversations, stream: Stream
+    ) -> None:
         job = stream.job
         self.tokens = job.prompt_tokens + len(stream.tokens)
         self.stream_seconds = table.mean_streams[job.request.model].seconds
@@ -97,15 +104,33 @@ class PrefixLookup:
         self._matched = 0  # blocks on the last replica; most have the same, such as a system prompt
         self._namespaces: dict[str, int] = {}
         self._best_replicas: dict[str, tuple[Replica | None, CacheState]] = {}
+        self._conversations = conversations
+        self._conversation: Conversation | None = None
+        self.home: Replica | None = None
+        if is_hashable and job.prompt_tokens >= MIN_TOKENS and not job.sampling.task:
+            self._conversation = conversations.follow(stream, hash_prompt(job))
+            self.home = self._find_home()
+
+    def _find_home(self) -> Replica | None:
+        conversation = self._conversation
+        if conversation is None or conversation.waiting_since is not None or self._is_moving or self._stream.caller.pin:
+            return None
+        home = self._conversations.find_replica(conversation.home)
+        if home is None or not is_costly(self.tokens, home.expected_rate):
+            return None
+        is_ready = self._table.candidates().states.get(home.launch) is EndpointState.READY
+        is_serving = is_ready or home.launch in self._conversations.leaving
+        return home if is_serving and self.state_on(home).cached >= self.tokens / 2 else None
 
     @property
     def policy(self) -> Policy:
-        return self._policy_for(self)
+        return self._policy_for(self, self.home.launch if self.home else "")
 
-    def _policy_for(self, prompt: PrefixLookup | _AmongReplicas) -> Policy:
-        if self._session:
-            return partial(by_session, self._session)
-        return partial(cache_aware, prompt)
+    def _policy_for(self, prompt: PrefixLookup | _AmongReplicas, home: str) -> Policy:
+        policy = partial(by_session, self._session) if self._session else partial(cache_aware, prompt)
+        if self.home is None or (self.home.launch in self._table.speeds.slowdown and not self._session):
+            return policy
+        return partial(_prefer_home, home, policy)
 
     @cached_property
     def _blocks(self) -> list[int]:
@@ -118,11 +143,7 @@ class PrefixLookup:
 
     def _make_namespace(self, salt: str) -> int:
         """Return the prompt's namespace on an endpoint with this salt."""
-        job = self._stream.job
-        extra = job.request.extra
-        space = self._namespaces[salt] = namespace(
-            job.adapter, cache_salt(salt, extra), str(extra.get("extra_key") or "")
-        )
+        space = self._namespaces[salt] = find_namespace(self._stream.job, salt)
         return space
 
     def states(self, endpoints: Sequence[Endpoint]) -> list[CacheState]:
@@ -136,20 +157,27 @@ class PrefixLookup:
         return sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
 
     def state_on(self, replica: Replica) -> CacheState:
-        """A moving stream queues behind other moves and shares their prefixes. A new one goes between their slices."""
-        backlog = replica.backlog if self._is_moving else 0
-        queued = replica.queued(self._now) + backlog
-        if not self._uses_index(replica):
-            return CacheState(0, queued, replica.rate)
-        cache = replica.cache
+        """A long or moving prompt queues behind all slices, and shares their prefixes. Others wait for one round."""
         now = self._now
-        salt = replica.salt
-        space = self._namespaces[salt] if salt in self._namespaces else self._make_namespace(salt)
-        matched = self._matched = cache.match(self._blocks, space, self._matched)
-        if backlog:
-            matched = max(matched, replica.holds.match(self._blocks, space))
+        is_indexed = self._uses_index(replica)
+        matched = 0
+        if is_indexed:
+            salt = replica.salt
+            space = self._namespaces[salt] if salt in self._namespaces else self._make_namespace(salt)
+            matched = self._matched = replica.cache.match(self._blocks, space, self._matched)
+        queued = replica.queued(now)
+        if replica.backlog and (self._is_moving or self._is_long(replica, matched * BLOCK)):
+            queued += replica.backlog
+            matched = max(matched, replica.holds.match(self._blocks, space)) if is_indexed else 0
+        elif replica.backlog:
+            queued += min(replica.backlog, RECOVERY_ROUND_SECONDS * replica.expected_rate)
+        if not is_indexed:
+            return CacheState(0, queued, replica.rate)
         sharers = replica.holds.count_holders(self._blocks[matched - 1], space) if matched else 0
-        return CacheState(matched * BLOCK, queued, replica.rate, cache.retention(now), 0.0, sharers)
+        return CacheState(matched * BLOCK, queued, replica.rate, replica.cache.retention(now), 0.0, sharers)
+
+    def _is_long(self, replica: Replica, cached: int) -> bool:
+        return not is_short_request(self.tokens - cached, replica.expected_rate)
 
     def _uses_index(self, replica: Replica) -> bool:
         return self._is_indexed and replica.endpoint.pool not in self._table.least_loaded_pools
@@ -183,9 +211,12 @@ class PrefixLookup:
         free = [
             replica for replica in replicas if replica.waiting < max(1, replica.endpoint.max_queued // gateways)
         ] or replicas
+        if self._conversation is not None:
+            free = [replica for replica in free if not self._must_wait_on(replica, self.state_on(replica))] or free
         load = {replica.endpoint.launch: replica.count_requests(self._now) for replica in free}
-        chosen = self._policy_for(_AmongReplicas(self, replicas))([replica.endpoint for replica in free], load)
-        return replicas[int(chosen.launch)]
+        home = self.home.endpoint.launch if self.home and self.home in replicas else ""
+        policy = self._policy_for(_AmongReplicas(self, replicas), home)
+        return replicas[int(policy([replica.endpoint for replica in free], load).launch)]
 
     def choice(self, endpoint: Endpoint) -> RoutingChoice:
         """Describe the decision for the endpoint that computes the prompt."""
@@ -198,11 +229,14 @@ class PrefixLookup:
         }
         if pinned:
             by = "pin"
+        elif endpoint.launch in self._conversations.leaving and replica is self.home:
+            by = "drain"
         elif self._session:
             by = "session"
         else:
             by = "cache" if cached else "load"
         cached.pop(endpoint.launch, None)
+        waiting_since = self._conversation.waiting_since if self._conversation else None
         return RoutingChoice(
             by=by,
             group=endpoint.group,
@@ -214,14 +248,61 @@ class PrefixLookup:
             elsewhere={
                 launch: cached[launch] for launch in sorted(cached, key=cached.__getitem__)[-MAX_OTHER_LAUNCHES:]
             },
+            turn_seconds=0.0 if waiting_since is None else round(self._now - waiting_since, 1),
         )
 
-    def must_follow_replays(self, endpoint: Endpoint) -> bool:
-        """Check whether this is a long new prompt, and the endpoint still prefills streams that lost their worker."""
-        if self._is_moving or not any(replica.replays for replica in self._table.prefixes[endpoint.launch]):
+    def must_follow_slices(self, endpoint: Endpoint) -> bool:
+        """Check whether this is a long new prompt, and the endpoint has enough to prefill in slices."""
+        if self._is_moving or not any(replica.has_enough_to_slice for replica in self._table.prefixes[endpoint.launch]):
             return False
         replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
-        return bool(replica and replica.replays) and not is_short_request(self.tokens - state.cached, state.rate)
+        return replica is not None and replica.has_enough_to_slice and self._is_long(replica, state.cached)
+
+    def would_stall(self, endpoint: Endpoint) -> bool:
+        """Check whether the prompt would hold up the endpoint's other requests, if it were sent whole."""
+        if self._conversation is None:
+            return False
+        replica, _ = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        if replica is None or not self._uses_index(replica):
+            return False
+        if not self._is_long(replica, replica.cache.match(self._blocks, self._namespaces[replica.salt]) * BLOCK):
+            return False
+        # Attention ranks step together. Conversations between two steps come back at any moment.
+        has_requests = bool(self._table.cluster_load.load.get(endpoint.launch))
+        return has_requests or bool(self._conversations.describe(replica).residents.paused)
+
+    def must_wait_turn(self, endpoint: Endpoint) -> bool:
+        """Check whether the endpoint's cache is needed for other conversations."""
+        if self._conversation is None:
+            return False
+        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        return replica is not None and self._must_wait_on(replica, state)
+
+    def _must_wait_on(self, replica: Replica, state: CacheState) -> bool:
+        conversations = self._conversations
+        if self._conversation is None or self._is_moving or self._stream in conversations.due:
+            return False
+        if not (self._is_followed_on(replica) and self._table.max_cache_wait(replica.endpoint.pool)):
+            return False
+        conversation = conversations.with_fork(self._conversation, self._stream.job, state.cached)
+        return must_wait(conversation, self.tokens - state.cached, conversations.describe(replica), self._now)
+
+    def _is_followed_on(self, replica: Replica) -> bool:
+        """A prefill worker delays no stream, and cannot be sent a context ahead of time."""
+        return self._uses_index(replica) and replica.endpoint.role is Role.UNIFIED
+
+    def wait_turn(self, endpoint: Endpoint) -> bool:
+        """Record that the stream waits for room in the endpoint's cache. Return whether that is news."""
+        replica, _ = self._best_replicas[endpoint.launch]
+        assert replica is not None
+        return self._conversations.hold(self._stream, replica)
+
+    def settle_on(self, endpoint: Endpoint) -> None:
+        """Record that the endpoint's cache is the home of the stream's conversation from now on."""
+        if self._conversation is not None:
+            replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+            is_followed = replica is not None and self._is_followed_on(replica)
+            self._conversations.place(self._stream, replica if is_followed else None, state.cached)
 
     def fits_memory(self, endpoint: Endpoint) -> bool:
         replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
@@ -269,6 +350,11 @@ class PrefixLookup:
             replica.holds.add(blocks, space)
             self._recent.append(blocks)
         return Booking(replica, prefill, self._now, reserved)
+
+
+def _prefer_home(home: str, policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
+    """A conversation leaves by a move. A policy would send it off cold, or back to the copy that it has left."""
+    return next((endpoint for endpoint in endpoints if endpoint.launch == home), None) or policy(endpoints, load)
 
 
 class _AmongReplicas:

@@ -24,13 +24,14 @@ MAX_CACHE_MISSES = 2  # in a row; one may be an eviction, but two show that the 
 class Move:
     """Why a stream leaves the launch `origin`, where it had `committed` tokens by then.
 
-    The event `switch` makes it start its next attempt. `avoid` are the targets that have failed this move.
+    The event `switch` makes it start its next attempt. Without one, the stream stays and its context is only copied,
+    for the next step of its conversation. `avoid` are the targets that have failed this move.
     `is_named`: an operator wants this very stream moved, even if it would finish sooner.
     `since`: when its source stalled or, if that is lost, when it got its target.
     """
 
     source: Source
-    switch: ev.RequestEvent
+    switch: ev.RequestEvent | None
     origin: str
     why: str
     committed: int
@@ -86,6 +87,10 @@ class Preparation:
         """Whether its stalled source has sent tokens since."""
         return self.move.source is Source.STALLED and len(self.stream.tokens) > self.move.committed
 
+    @property
+    def is_copy(self) -> bool:
+        return self.move.switch is None
+
     def close(self) -> None:
         self.on_close(self)
 
@@ -103,7 +108,7 @@ class Preparation:
             caching=self.caching,
             tokens=self.tokens,
             cached=self.cached,
-            confirmed=self.confirmed,
+            confirmed=0 if self.is_copy and not self._catch_ups else self.confirmed,  # no switch prefills its tail
             catch_ups=self._catch_ups,
             seconds_left=self._estimate_seconds_left(now),
             stalled_seconds=now - self.move.since,
@@ -134,7 +139,9 @@ class Preparation:
         self.caching = Caching.NONE
         self.confirmed = self.computed = 0
 
-    def to_record(self) -> PreparationRecord:
+    def to_record(self) -> PreparationRecord | None:
+        if self.move.source is Source.NONE:
+            return None  # it is no move, and the stream's routing tells of it
         return PreparationRecord(
             group=self.route.decoder.group,
             source=self.move.source.name.lower(),
@@ -144,10 +151,10 @@ class Preparation:
         )
 
 
-def choose_caching(stream: Stream, route: Route, record: EndpointRecord) -> Caching:
+def choose_caching(stream: Stream, route: Route, record: EndpointRecord, *, is_copy: bool = False) -> Caching:
     """Return how the context can reach the cache of the worker that computes it, which has this `record`."""
     request = stream.job.request
-    if not record.prefix_cache or not stream.state.replayable or stream.job.sampling.task:
+    if not record.prefix_cache or not (is_copy or stream.state.replayable) or stream.job.sampling.task:
         return Caching.NONE
     # SGLang computes a prompt again for its logprobs. One that may hang workers must be an attempt, to be judged (R6).
     if not stream.tokens and (stream.job.wants_prompt_logprobs or stream.moved_as_suspect):

@@ -18,6 +18,7 @@ from infctl.domain.model import CONTINUED, Contract, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import context_needed, replayability
 from infctl.domain.routing.admission import QueueKey, expected_cost
+from infctl.domain.routing.conversations import MIN_TOKENS
 from infctl.domain.routing.fair_queue import Waiter
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.prompt_record import blocker
@@ -153,7 +154,7 @@ class PreparedVariants:
         pin: str,
         timeout: float,
         prepare: Prepare,
-        choose_variant: Callable[[PreparedRequest], Variant],
+        choose_variant: Callable[[PreparedRequest], Variant | None],
     ) -> None:
         self._table = table
         self._variants = variants
@@ -170,12 +171,14 @@ class PreparedVariants:
     async def best(self) -> PreparedRequest:
         """Prepare for the first variant with capacity, else any that accepts the request. Raises ClientError."""
         variants = self._variants.of(self._model, self._pin)
-        if len(variants) > 1 and any(served.record.pool in self._table.trials for served in variants):
+        if variants and not self._pin and self._table.candidates().mixed:
             # By load alone, a conversation would change sides at every turn and the new groups would only prefill.
             draft = await self._prepare_once(variants[0])
-            if isinstance(draft, PreparedRequest):
+            is_on_trial = any(served.record.pool in self._table.trials for served in variants)
+            if isinstance(draft, PreparedRequest) and (is_on_trial or draft.jobs[0].prompt_tokens >= MIN_TOKENS):
                 chosen = self._choose_variant(draft)
-                variants = sorted(variants, key=lambda served: served.variant != chosen)
+                variants = [*variants, *self._variants.of_draining(self._model, chosen)]
+                variants.sort(key=lambda served: served.variant != chosen)
         outcomes = []
         for served in variants:
             outcome = await self._prepare_once(served)
@@ -252,6 +255,9 @@ class PreparedVariants:
         return None
 
     def _has_room(self, prepared: PreparedRequest) -> bool:
+        variant = prepared.served.variant
+        if self._variants.of_draining(self._model, variant):
+            return not self._pin and self._choose_variant(prepared) == variant
         priority = prepared.caller.options.priority
         return self._admission.has_room(
             self._queue_key(prepared), prepared.served.variant, priority, len(prepared.jobs)

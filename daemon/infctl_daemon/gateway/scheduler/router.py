@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from msgspec import structs
+
 from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Variant
 from infctl.domain.request import events as ev
@@ -19,9 +21,11 @@ from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, compa
 from infctl.domain.value import replace
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
-from infctl_daemon.gateway.scheduler.slot_queue import Preference, SlotQueue
+from infctl_daemon.gateway.scheduler.slot_queue import Line, Preference, SlotQueue
 from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -32,7 +36,17 @@ MAX_PREFERRED = 8  # each is checked whenever a slot becomes free
 class Router:
     """Works out what a stream requires of a worker, and applies that to the routing table."""
 
-    def __init__(self, table: RoutingTable, trials: Trials, requests: RequestRegistry, queue: SlotQueue) -> None:
+    def __init__(
+        self,
+        table: RoutingTable,
+        trials: Trials,
+        requests: RequestRegistry,
+        registry: StreamRegistry,
+        queue: SlotQueue,
+        conversations: Conversations,
+    ) -> None:
+        self._registry = registry
+        self._conversations = conversations
         self._queue = queue
         self._table = table
         self._trials = trials
@@ -41,7 +55,7 @@ class Router:
 
     def lookup(self, stream: Stream) -> PrefixLookup:
         """Return the prompt of the stream's next attempt. It is valid until control returns to the event loop."""
-        return PrefixLookup(self._table, self._recent, stream)
+        return PrefixLookup(self._table, self._recent, self._conversations, stream)
 
     def route(self, stream: Stream, effect: ev.Dispatch, prompt: PrefixLookup) -> Route | NoRoute | None:
         """Return the workers for an attempt, or None if the stream now waits in the slot queue.
@@ -56,16 +70,23 @@ class Router:
             self._queue.hold(stream)
             return None
         is_busy = self._queue.busy_check(stream)
+        if prompt.home and (leaving := self._find_leaving_home(stream, prompt, self._requirements(stream), is_busy)):
+            return leaving
         passed_over: dict[str, Endpoint] = {}
 
         def note_if_busy(endpoint: Endpoint) -> bool:
-            if is_busy(endpoint) or prompt.must_follow_replays(endpoint):
+            if may_wait and prompt.must_wait_turn(endpoint):
+                return True
+            if is_busy(endpoint) or prompt.must_follow_slices(endpoint):
                 passed_over[endpoint.launch] = endpoint
             return endpoint.launch in passed_over
 
         route = self._route(stream, effect, prompt.policy, note_if_busy)
         if isinstance(route, NoRoute):
             return self._find_fallback(stream, effect) or route
+        if may_wait and prompt.must_wait_turn(route.decoder):
+            self._hold_for_turn(stream, prompt, route.decoder, has_room_elsewhere=bool(passed_over))
+            return None
         if not (may_wait and passed_over):
             return route
         if route.is_busy(is_busy):
@@ -73,13 +94,41 @@ class Router:
                 self._switch_variant(stream, self._find_free_route(stream, is_busy))
             self._queue.hold(stream)
             return None
-        if route.is_busy(prompt.must_follow_replays):
-            self._queue.hold(stream, follows_replays=True)
+        if route.is_busy(prompt.must_follow_slices):
+            self._queue.hold(stream, line=Line.PREFILL)
             return None
         if self._queue.may_prefer(stream) and (preference := self._find_preference(stream, prompt, route, passed_over)):
-            self._queue.hold(stream, preference)
+            is_long = any(prompt.must_follow_slices(passed_over[launch]) for launch in preference.launches)
+            self._queue.hold(stream, preference, Line.PREFILL if is_long else Line.SLOT)
             return None
         return route
+
+    def _hold_for_turn(self, stream: Stream, prompt: PrefixLookup, full: Endpoint, *, has_room_elsewhere: bool) -> None:
+        if has_room_elsewhere:
+            self._queue.hold(stream, line=Line.PREFILL)
+            return
+        self._queue.hold(stream, line=Line.TURN)
+        if prompt.wait_turn(full):
+            choice = structs.replace(prompt.choice(full), by="turn")
+            stream.placement = structs.replace(stream.placement, routing=choice)
+            self._registry.state_changed(stream)
+
+    def is_leaving(self, launch: str) -> bool:
+        """Return whether the launch is draining, but still gets the steps of its warm conversations."""
+        return launch in self._conversations.leaving
+
+    def _find_leaving_home(
+        self, stream: Stream, prompt: PrefixLookup, requirements: Requirements, is_busy: IsBusy
+    ) -> Route | None:
+        """Return the draining worker that has the stream's conversation cached, if it can start the step now."""
+        home = prompt.home
+        if home is None or not self.is_leaving(home.launch) or home.launch in self._trials.find_barred_launches(stream):
+            return None
+        for endpoint in self._table.endpoints():
+            if endpoint.launch == home.launch and compatible(endpoint, requirements) and not is_busy(endpoint):
+                prompt.use_replica(endpoint, home)
+                return Route(endpoint)
+        return None
 
     def _find_preference(
         self, stream: Stream, prompt: PrefixLookup, route: Route, busy: Mapping[str, Endpoint]
@@ -139,13 +188,24 @@ class Router:
         if route is not None and route.decoder.variant != variant and request is not None and request.switch:
             request.switch(request, route.decoder.variant)
 
-    def choose_variant(self, stream: Stream) -> Variant | None:
-        """Route a new request as if all variants could take its prompt; most rollouts keep the tokenizer."""
+    def choose_variant(self, stream: Stream, *, has_one_choice: bool) -> Variant | None:
+        """Route a new request as if all variants could take its prompt; most rollouts keep the tokenizer.
+
+        A draining group takes only the first of several choices, so it must not decide their variant.
+        """
+        prompt = self.lookup(stream)
+        model = stream.job.request.model
+        if has_one_choice and prompt.home:
+            is_busy = self._queue.slots.busy_check(model, stream.caller.tenant.priority)
+            requirements = _for_any_variant(self._requirements(stream))
+            if leaving := self._find_leaving_home(stream, prompt, requirements, is_busy):
+                return leaving.decoder.variant
         route = self._table.candidates().route(
-            Requirements(stream.job.request.model),
+            Requirements(model),
             self._table.cluster_load.load,
+            is_busy=prompt.must_wait_turn,
             soon=self._table.cluster_load.soon,
-            policy=partial(self._share_with_new_groups, stream, self.lookup(stream).policy),
+            policy=partial(self._share_with_new_groups, stream, prompt.policy),
         )
         return route.decoder.variant if isinstance(route, Route) else None
 

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 from infctl.domain.request.events import Break
 from infctl.domain.request.replay import GRAMMARS, Continue
-from infctl.domain.routing.slices import Source
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.request.generation import PromptImage
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
@@ -46,11 +45,13 @@ class Slice:
         self.rid = rid
         self.end = end
         self.found_cached = 0
+        self.cached_details: dict[str, Any] | None = None
         self.failure: SliceFailure | None = None
         self.connections: dict[str, EngineConnection] = {}  # by launch, while its answer is outstanding
         self._on_end = on_end
 
-    def on_answer(self, launch: str, cached: int) -> None:
+    def on_answer(self, launch: str, cached: int, details: dict[str, Any] | None) -> None:
+        self.cached_details = details or self.cached_details
         self.found_cached = max(self.found_cached, cached)
         self.connections.pop(launch).close(gently=True)
         if not self.connections:
@@ -70,7 +71,7 @@ class _Listener:
         if (failure := find_failure(frame)) is not None:
             self.request.fail(SliceFailure(self.launch, *failure))
         elif frame.meta is not None and frame.meta.finish_reason is not None:
-            self.request.on_answer(self.launch, frame.meta.cached_tokens or 0)
+            self.request.on_answer(self.launch, frame.meta.cached_tokens or 0, frame.meta.cached_tokens_details)
 
     def on_drained(self, fast_paths: object, fd: int) -> None:
         """Do nothing: a slice has no fast path."""
@@ -106,7 +107,7 @@ class SliceSender:
         sampling: dict[str, Any] = dict(_GREEDY)
         if id_count >= len(stream.job.prompt_ids) + len(stream.tokens):
             end = preparation.tokens  # the images' tokens are estimates
-            if preparation.move.source is not Source.LOST:  # the target compiles the grammar before the switch
+            if preparation.move.source.is_alive:  # the target compiles the grammar before the switch
                 sampling |= {name: request.sampling[name] for name in GRAMMARS if name in request.sampling}
         new_slice = Slice(_make_rid(stream.id), end, on_end)
         return self._start(preparation, new_slice, ids, sampling, extra, max_new=2 if awaits_decode else 1)

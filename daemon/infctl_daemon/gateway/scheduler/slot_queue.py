@@ -10,9 +10,10 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from typing import NamedTuple
 
-from infctl.domain.model import Role
+from infctl.domain.model import Endpoint, Role
 from infctl.domain.request import events as ev
 from infctl.domain.request.phases import Phase
 from infctl.domain.request.replay import context_needed
@@ -35,12 +36,20 @@ class Preference(NamedTuple):
     seconds: float | None
 
 
+class Line(Enum):
+    """What a stream waits for. Each has its own line, so that long prompts do not hold up the short ones."""
+
+    SLOT = auto()
+    PREFILL = auto()  # a worker that has time for its slices
+    TURN = auto()  # room in a cache (ADR 36)
+
+
 class _Destination(NamedTuple):
     key: QueueKey
     priority: int
     wants_long_context: bool
     preferred: frozenset[str] = frozenset()
-    follows_replays: bool = False  # its prompt is long, and it must not hold up the short ones
+    line: Line = Line.SLOT
 
 
 @dataclass(slots=True)
@@ -68,6 +77,7 @@ class SlotQueue:
         self._waiting: dict[Waiter, tuple[Stream, _Destination]] = {}
         self._offered: Stream | None = None
         self._is_wake_scheduled = False
+        self._are_turns_offered = False
         self._announced_at = -ANNOUNCE_INTERVAL
 
     def __len__(self) -> int:
@@ -122,13 +132,13 @@ class SlotQueue:
         """A stream waits for better workers only once. A session has no timer, and follows its hash every time."""
         return self._entry(stream).preference_timer is None
 
-    def hold(self, stream: Stream, preference: Preference | None = None, *, follows_replays: bool = False) -> None:
+    def hold(self, stream: Stream, preference: Preference | None = None, line: Line = Line.SLOT) -> None:
         """Queue a stream whose dispatch is under way. It gets `ev.Dequeued` when it should try again."""
         entry = self._entry(stream)
         full_length = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
         wants_long_context = full_length > self._table.candidates().shortest
         destination = _Destination(
-            self._queue_key(stream), self._tenant(stream).priority, wants_long_context, follows_replays=follows_replays
+            self._queue_key(stream), self._tenant(stream).priority, wants_long_context, line=line
         )
         if preference is not None:
             destination = destination._replace(preferred=preference.launches)
@@ -137,7 +147,7 @@ class SlotQueue:
                 entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
             if entry.waiter is not None and entry.waiter.destination == destination:
                 return  # as a new waiter it would be offered the same slot forever
-        elif entry.waiter is not None and (not follows_replays or self._waiting[entry.waiter][1].follows_replays):
+        elif entry.waiter is not None and line in (Line.SLOT, self._waiting[entry.waiter][1].line):
             return
         self._join(stream, destination)
         if stream is not self._offered:
@@ -179,6 +189,15 @@ class SlotQueue:
             self._is_wake_scheduled = True
             asyncio.get_running_loop().call_soon(self._offer_slots)
 
+    def offer_turns(self) -> None:
+        """Let the streams that wait for room in a cache look again. That is too costly for every wake."""
+        self._are_turns_offered = True
+        self.wake()
+
+    def end_turn_wait(self, stream: Stream) -> None:
+        if (waiter := self._entries[stream].waiter) is not None and self._waiting[waiter][1].line is Line.TURN:
+            self._join(stream, self._waiting[waiter][1]._replace(line=Line.PREFILL))
+
     def _offer_slots(self) -> None:
         self._is_wake_scheduled = False
         for queue in list(self._queues.values()):
@@ -193,6 +212,7 @@ class SlotQueue:
                     self._offered = None
                 if waiter in self._waiting:
                     blocked.add(destination)
+        self._are_turns_offered = False
 
     def _is_worth_trying(self, destination: _Destination) -> bool:
         """Check, without looking at a prompt, whether a slot is free or the workers are gone."""
@@ -200,7 +220,15 @@ class SlotQueue:
         serving = self._table.candidates().serving(key.model, key.adapter, key.pin, key.unfit)
         if isinstance(serving, NoRoute):
             return True
-        is_busy = self.slots.busy_check(key.model, destination.priority)
+        if destination.line is Line.TURN:
+            return self._are_turns_offered
+        has_no_slot = self.slots.busy_check(key.model, destination.priority)
+
+        def is_busy(endpoint: Endpoint) -> bool:
+            replicas = self._table.prefixes[endpoint.launch]
+            is_slicing = destination.line is Line.PREFILL and all(replica.has_enough_to_slice for replica in replicas)
+            return is_slicing or has_no_slot(endpoint)
+
         if preferred := [endpoint for endpoint in serving if endpoint.launch in destination.preferred]:
             return not all(map(is_busy, preferred))
         free_roles = {endpoint.role for endpoint in serving if not is_busy(endpoint)}

@@ -192,8 +192,7 @@ class Attempt:
         if self._unconfirmed and frame.error is None and not self._confirm_replay(frame):
             return
         if frame.meta is not None and frame.meta.cached_tokens and not self.base:  # a replay has another prompt
-            stream.job.cached = min(frame.meta.cached_tokens, stream.job.prompt_tokens)
-            stream.job.cached_details = frame.meta.cached_tokens_details
+            stream.job.record_cached(frame.meta.cached_tokens, frame.meta.cached_tokens_details)
         if self._wants_meta:
             meta = self.upstream.frames.last_meta
             stream.on_meta(meta)

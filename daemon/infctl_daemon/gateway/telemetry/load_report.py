@@ -17,6 +17,7 @@ from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -69,6 +70,8 @@ class LoadReport(StreamObserver):
     registry: StreamRegistry
     prefills: PendingPrefill
     unpaired: Callable[[], set[str]]
+    conversations: Conversations
+    count_conversations_left: Callable[[str], int]  # on a draining launch
     latency: LatencyTracker = field(default_factory=LatencyTracker)
     hits: CacheHits = field(default_factory=CacheHits)
     attempts: RecentCounts[str] = field(default_factory=RecentCounts)
@@ -145,7 +148,10 @@ class LoadReport(StreamObserver):
         unpaired = self.unpaired()
         stragglers = self.table.speeds.stragglers()
         reserved = self.registry.reserved
-        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired, *stragglers, *reserved))
+        contexts = self.conversations.count_tokens()
+        turns = self.conversations.count_waiting()
+        others = (*unpaired, *stragglers, *reserved, *contexts, *self.conversations.leaving)
+        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *others))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             waits = [
@@ -180,6 +186,9 @@ class LoadReport(StreamObserver):
                 slowdown=stragglers.get(launch),
                 preparing=reserved[launch],
                 move_seconds=self._estimate_move(launch, rate or ASSUMED_RATE),
+                conversations=self.count_conversations_left(launch),
+                context_tokens=contexts[launch],
+                waiting_for_turn=turns[launch],
             )
         return loads
 
@@ -199,10 +208,15 @@ class LoadReport(StreamObserver):
 
     def usage(self) -> Iterator[GroupUsage]:
         """Yield the load of all gateways on each ready group, assuming that their streams are as long as ours."""
+        contexts = self.conversations.count_tokens()
         for endpoint in self.table.endpoints():
             if endpoint.state is EndpointState.READY and endpoint.role is not Role.PREFILL:
                 launch = endpoint.launch
                 own_streams = len(self.registry.attempts_on(launch))
                 streams = max(own_streams, self.table.cluster_load.load.get(launch, 0))
                 tokens = self.registry.context_tokens(launch) * streams // own_streams if own_streams else 0
-                yield GroupUsage(endpoint.model, streams, tokens, endpoint.max_running, self.prefills.stats(launch)[0])
+                rate, _ = self.prefills.stats(launch)
+                cache_tokens = sum(replica.cache_tokens for replica in self.table.prefixes[launch])
+                yield GroupUsage(
+                    endpoint.model, streams, tokens, endpoint.max_running, rate, contexts[launch], cache_tokens
+                )

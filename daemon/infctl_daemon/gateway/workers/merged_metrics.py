@@ -23,6 +23,7 @@ _NOT_SUMMED: dict[Metric, Callable[[float, float], float]] = {
     metrics.LOSS_TIME: max,
     metrics.MODEL_GROUPS: min,
     metrics.MODEL_SURVIVES: min,
+    metrics.POOL_CONTEXTS: max,
     metrics.QUARANTINED: max,
     metrics.SLEEPING: min,
     metrics.SNAPSHOT_AGE: max,

@@ -235,10 +235,13 @@ class GroupTransactions:
         )
         return None if txn.succeeded else self._prove_rejection(txn, launch, endpoint.generation)
 
-    async def restate(self, group: str, launch: str, state: str, hand_over_at: str = "") -> int:
+    async def restate(
+        self, group: str, launch: str, state: str, hand_over_at: str = "", conversation_seconds: float = 0.0
+    ) -> int:
         """Change only the endpoint's state. Return its revision, or 0 if the launch has no endpoint. Raises StoreError.
 
         `hand_over_at` is when gateways should migrate its streams. It is set once, and cleared by a change of state.
+        `conversation_seconds` is set with the state.
         """
         key = self._keys.endpoint(group)
         kv = await self._store.get(key)
@@ -249,7 +252,10 @@ class GroupTransactions:
             return 0
         if stored.record.state == state and (not hand_over_at or stored.record.hand_over_at):
             return kv.mod_revision
-        value = stored.encode(msgspec.structs.replace(stored.record, state=state, hand_over_at=hand_over_at))
+        record = msgspec.structs.replace(stored.record, state=state, hand_over_at=hand_over_at)
+        if stored.record.state != state:
+            record = msgspec.structs.replace(record, conversation_seconds=conversation_seconds)
+        value = stored.encode(record)
         txn = await self._store.txn(
             [Compare.unchanged(key, kv.mod_revision)], [Put(key, value, keep_lease=True)], timeout=TXN_TIMEOUT
         )

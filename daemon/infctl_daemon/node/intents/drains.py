@@ -15,6 +15,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.errors import NotReady, StoreError
 from infctl.domain.group import events as gev
 from infctl.domain.group.machine import ALIVE, Phase
+from infctl.domain.model import EndpointState
 from infctl.domain.operations import drain as machine
 from infctl.domain.operations import drain_events as ev
 from infctl.domain.operations.disruption import REPLACE_FIRST, DisruptionBlock
@@ -42,6 +43,7 @@ class DrainRequest:
 
     `replace_first`: the group keeps serving while the controller starts its replacement.
     `old_launch`: the launch that a restart ends, if that is known.
+    `is_faulty`: it runs a template that is being reverted, so its conversations should not stay.
     """
 
     intent: str
@@ -53,6 +55,7 @@ class DrainRequest:
     resumed: bool = False
     replace_first: bool = False
     old_launch: str | None = None
+    is_faulty: bool = False
 
 
 class GroupDrain:
@@ -178,11 +181,12 @@ class GroupDrain:
         for name, record in sorted(self._view.gateways.items()):
             load = record.launches.get(self.state.launch)
             revision = record.endpoints_revision or record.snapshot_revision
-            if load is None or not load.streams:
+            if load is None or not (load.streams or load.conversations):
                 loads.append(ev.GatewayLoad(name, revision))
             else:
-                oldest = load.oldest_at_ms / 1000.0 + offset
-                loads.append(ev.GatewayLoad(name, revision, load.streams, load.tokens, oldest, load.move_seconds))
+                oldest = load.oldest_at_ms / 1000.0 + offset if load.streams else 0.0
+                counts = load.streams, load.tokens, oldest, load.move_seconds, load.conversations
+                loads.append(ev.GatewayLoad(name, revision, *counts))
         if tuple(loads) != self.state.gateways:
             self.feed(ev.GatewaysTold(tuple(loads)))
 
@@ -271,7 +275,11 @@ class GroupDrain:
         self.feed(ev.Permitted() if block is None else ev.Blocked(block.rule, block.why))
 
     async def _withdraw(self, launch: str) -> None:
-        revision = await self._context.transactions.restate(self.state.group, launch, "draining")
+        seconds = 0.0
+        if not self._request.is_faulty and self._loop.executor.health_state == EndpointState.READY:
+            seconds = self.state.limit_conversations(asyncio.get_running_loop().time())
+        transactions = self._context.transactions
+        revision = await transactions.restate(self.state.group, launch, "draining", conversation_seconds=seconds)
         # gateways may still route to a launch without an endpoint, so retry until it is back
         self.feed(ev.Withdrawn(revision) if revision else ev.StoreFailed("Withdraw"))
 

@@ -246,6 +246,7 @@ class IntentHandlers:
                 restart=restart,
                 at_once=bool(intent.parameters.get("now")),
                 below_min=bool(intent.parameters.get("below_min")),
+                is_faulty=bool(intent.parameters.get("faulty")),
                 resumed=resumed,
                 old_launch=status.launch,
                 replace_first=bool(specs[group][0].template_hash) and intent.target.startswith("node/"),

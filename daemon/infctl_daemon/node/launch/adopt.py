@@ -139,6 +139,7 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     launch.key_path = path
     launch.running_limit = state.running_limit
     launch.kv_tokens = state.kv_tokens
+    launch.cache_tokens = state.cache_tokens
     launch.prefix_cache = state.prefix_cache
     launch.kv_feed = KvFeed(launch.name, count_caches(spec)) if state.kv_events else None
     launch.gate_port = state.gate_port

@@ -48,6 +48,7 @@ def build_record(context: NodeContext, launch: Launch, generation: int, state: s
         max_running=choose_max_running(spec.max_running, launch.running_limit),
         max_queued=spec.max_queued,
         kv_tokens=launch.kv_tokens,
+        cache_tokens=launch.cache_tokens,
         prefix_cache=launch.prefix_cache,
         role=launch.task or spec.role,
         bootstrap_port=launch.bootstrap_port,

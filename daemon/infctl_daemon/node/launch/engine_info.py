@@ -67,6 +67,7 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
     launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)
     launch.kv_tokens = engine_settings.kv_tokens(settings)
     launch.prefix_cache = not settings.get("disable_radix_cache")
+    launch.cache_tokens = engine_settings.cache_tokens(settings) if launch.prefix_cache else 0
     launch.engine_stages = _read_stages(settings)
     launch.token_limit = engine_settings.token_limit(settings)
     return True

@@ -143,6 +143,7 @@ def _build_state(context: NodeContext, launch: Launch) -> GroupState:
         answer=list(launch.canary.expected) if launch.canary else [],
         running_limit=launch.running_limit,
         kv_tokens=launch.kv_tokens,
+        cache_tokens=launch.cache_tokens,
         prefix_cache=launch.prefix_cache,
         token_limit=launch.token_limit,
         cache_salt=launch.engine.cache_salt if launch.engine else "",

@@ -85,6 +85,7 @@ class Launch:
     version: str = ""  # the engine's, once reported
     token_limit: int | None = None  # the engine's; None until queried, 0 if it reports none
     kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
+    cache_tokens: int = 0  # the same with its host tier
     prefix_cache: bool = True
     running_limit: int = 0  # how many requests the engine runs at once; 0: unknown
     content_tried: bool = False  # we have tried to find the content revision of an adopted launch

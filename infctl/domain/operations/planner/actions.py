@@ -33,11 +33,15 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Write a drain intent. `below_min`: the pool's spec asks for fewer groups than `minReady`."""
+    """Write a drain intent. `below_min`: the pool's spec asks for fewer groups than `minReady`.
+
+    `is_faulty`: the group's template is being reverted.
+    """
 
     group: str
     reason: str
     below_min: bool = False
+    is_faulty: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,7 +117,8 @@ class Steps:
             self.lacks_budget = True
             return
         else:
-            self.actions.append(Drain(group.name, reason, self._available.withdraw(group)))
+            is_faulty = self._status.state == State.REVERTING and group.template_hash != self._status.target
+            self.actions.append(Drain(group.name, reason, self._available.withdraw(group), is_faulty))
         self._retired.add(group.name)
 
     def _is_down(self, group: Group) -> bool:

@@ -19,11 +19,9 @@ DRAINING = msgspec.structs.replace(ENDPOINT, state="draining", hand_over_at="202
 
 
 def make_migrator(launches: set[str]) -> Migrator:
-    table = SimpleNamespace(
-        record=lambda launch: ENDPOINT if launch in launches else None, on_endpoint=None, on_capacity=None
-    )
+    table = SimpleNamespace(record=lambda launch: ENDPOINT if launch in launches else None, on_capacity=None)
     migrator = Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock(), Mock())
-    assert (table.on_endpoint, table.on_capacity) == (migrator.endpoint_changed, migrator.wake)
+    assert table.on_capacity == migrator.wake
     return migrator
 
 

@@ -117,6 +117,8 @@ def _resolve_parser(parser: str | None, suggested: str) -> str | None:
 def server_info(options: Options, name: str, limits: Limits, state: dict[str, Any]) -> dict[str, Any]:
     """GET /server_info; `state` came from the scheduler. The weight version stays the one of the start."""
     running = options.running_per_rank
+    kv_gib = options.max_total_tokens * options.token_bytes_per_gpu / 2**30
+    state = {"memory_usage": {"kvcache": round(kv_gib, 2)}} | state
     return {
         "model_path": options.model_path,
         "tokenizer_path": options.tokenizer_path,
