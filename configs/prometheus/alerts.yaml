@@ -48,7 +48,7 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: A model would not survive the loss of its busiest group
-          description: "Streams of {{ $labels.model }} would fail or pause for more than 10 s. Run infctl plan for details."
+          description: "Streams of {{ $labels.model }} would fail or pause for more than 10 s, or its conversations would outgrow the caches. Run infctl plan for details."
       - alert: InfctlGroupDown
         expr: infctl_node_group_phase{phase=~"failed|ending|backoff|spawning|loading|canary"} == 1
         for: 20m

@@ -33,7 +33,7 @@ from infctl.view.reports.slo import ObjectiveView
 from infctl.view.reports.tools import ToolExecutionView
 from infctl.view.streams.outcomes import StreamOutcomeView
 from infctl.view.streams.report import StreamReportView
-from infctl.view.top.loads import GatewayLoad, GpuLoad, GroupLoad, KeyLoad, NodeLoad
+from infctl.view.top.loads import GatewayLoad, GpuLoad, GroupLoad, KeyLoad, NodeLoad, PoolLoad
 
 FOLDER = Path(__file__).parents[2] / "infctl/view/schemas"
 _REF = "#/$defs/"
@@ -73,6 +73,7 @@ def schemas() -> dict[str, dict[str, Any]]:
         "explanations.json": _define_list("ExplanationList", ExplanationView),
         "watch-line.json": WatchLine,
         "node-loads.json": _define_list("NodeLoadList", NodeLoad),
+        "pool-loads.json": _define_list("PoolLoadList", PoolLoad),
         "group-loads.json": _define_list("GroupLoadList", GroupLoad),
         "gpu-loads.json": _define_list("GpuLoadList", GpuLoad),
         "gateway-loads.json": _define_list("GatewayLoadList", GatewayLoad),

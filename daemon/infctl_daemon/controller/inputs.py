@@ -124,7 +124,7 @@ def _build_group(
         operation=_describe_operation(snapshot, spec, drains),
         stopped=hold is not None and hold.state == "drained",
         fenced=target is None or target.generation.fenced,
-        load=_merge_loads(loads.get(endpoint.launch, ()) if endpoint else ()),
+        load=_merge_loads(loads.get(endpoint.launch, ()), endpoint.total_cache_tokens) if endpoint else Load(),
         model=endpoint.model if endpoint else "",
         max_running=choose_max_running((endpoint or spec).max_running),
     )
@@ -165,11 +165,13 @@ def _describe_operation(snapshot: Snapshot, spec: GroupSpec, drains: dict[str, I
     return operation
 
 
-def _merge_loads(reports: Sequence[LaunchLoad]) -> Load:
+def _merge_loads(reports: Sequence[LaunchLoad], cache_tokens: int) -> Load:
     fields: dict[str, Any] = {name: sum(getattr(report, name) for report in reports) for name in _SUMMED_FIELDS}
     for name in _AVERAGED_FIELDS:
         if values := [value for report in reports if (value := getattr(report, name)) is not None]:
             fields[name] = fmean(values)
+    if cache_tokens:  # each gateway knows the conversations of all
+        fields["context_share"] = max((report.context_tokens for report in reports), default=0) / cache_tokens
     return Load(**fields)
 
 

@@ -23,22 +23,24 @@ from infctl.view.kinds import WORDS, nearest
 from infctl.view.top.columns import COLUMNS
 from infctl.view.top.loads import TopKind
 
-HELP = """Show the current load by node, group, GPU, gateway or API key: streams, tokens, latency, memory, power.
+HELP = """Show the current load by node, pool, group, GPU, gateway or API key: streams, tokens, latency, memory.
 
 Gateways publish stream counts and latencies every two seconds. Latencies cover the last minute and are those of the
 slowest gateway. GPU figures come from the node daemons. For keys, the requests that ended in the last minute and their
-tokens are counted.
+tokens are counted. For pools, CONTEXTS/KV is the share of the caches that live conversations need, and WAITING counts
+the steps that wait for room.
 
 \b
 Examples:
   infctl top groups
+  infctl top pools
   infctl top gpus -w
   infctl top keys
   infctl top nodes -o json | jq '.items[].status.gpuMemoryUsedBytes'
 """
 
 REFRESH_INTERVAL_S = 2.0
-TOP_KINDS = ("nodes", "groups", "gpus", "gateways", "keys")
+TOP_KINDS = ("nodes", "pools", "groups", "gpus", "gateways", "keys")
 
 
 def command() -> Any:
@@ -47,7 +49,7 @@ def command() -> Any:
 
 def top(
     cluster_flags: ClusterFlags,
-    kind_name: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways|keys", show_default=False)],
+    kind_name: Annotated[str, typer.Argument(metavar="nodes|pools|groups|gpus|gateways|keys", show_default=False)],
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every two seconds.")] = False,
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,

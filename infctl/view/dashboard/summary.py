@@ -14,6 +14,7 @@ from infctl.view.dashboard.alerts import Alert, alerts
 from infctl.view.describe.render import STYLES, Line
 from infctl.view.humanize import age
 from infctl.view.printable import flat
+from infctl.view.state.contexts import ContextUse, measure_pool_contexts
 from infctl.view.state.drains import group_state
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
@@ -97,6 +98,10 @@ def _list_facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
         parts.append(f"{detached} detached")
     yield "Streams", "; ".join(parts)
 
+    uses = {pool: measure_pool_contexts(snapshot, pool) for pool in sorted(snapshot.pools)}
+    if parts := [_format_contexts(pool, use) for pool, use in uses.items() if use.tokens and use.cache_tokens]:
+        yield "Contexts", "; ".join(parts)
+
     recovery = measure_recovery(snapshot)
     parts = [f"{_format_count(recovery.moved, 'stream')} migrated recently"]
     if recovery.moved:
@@ -108,6 +113,10 @@ def _list_facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
         parts.append(f"{recovery.lost} lost")
     parts.append(f"{recovery.late_frames} late frames dropped")
     yield "Recovery", "; ".join(parts)
+
+
+def _format_contexts(pool: str, use: ContextUse) -> str:
+    return f"{pool} {use.ratio:.0%} of KV" + (f", {use.waiting} waiting" if use.waiting else "")
 
 
 def _format_count(count: int, noun: str) -> str:

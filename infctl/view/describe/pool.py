@@ -7,7 +7,8 @@ from infctl.store.records.cluster import KnownAnswer
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page
-from infctl.view.humanize import reason_and_message, short, some_of
+from infctl.view.humanize import duration, reason_and_message, short, some_of
+from infctl.view.state.contexts import measure_pool_contexts
 from infctl.view.state.drains import group_state
 from infctl.view.state.load import count_serving
 from infctl.view.state.pool_problems import controller_problems, pool_problems
@@ -43,6 +44,11 @@ def describe(ctx: PageContext, name: str) -> Page:
     _add_replicas(ctx, page, name)
     answer = snapshot.answers.get(name)
     page.fact("Routing", pool.routing)
+    if (use := measure_pool_contexts(snapshot, name)).tokens and use.ratio is not None:
+        turns = (
+            f"a step waits up to {duration(pool.cache_wait)} for room" if pool.cache_wait else "no step waits for room"
+        )
+        page.fact("Live contexts", f"{use.tokens} tokens, {use.ratio:.0%} of the caches", turns)
     add_launch_wait(ctx, page, pool)
     if pool.seed_requests:
         page.fact("Seeds", "every sampled request gets one")

@@ -14,6 +14,7 @@ from infctl.view.describe.stream import add_preparation
 from infctl.view.documents.build import preparation_view
 from infctl.view.explain.endpoint import signals
 from infctl.view.explain.explanation import Explanation, MoveView, format_time
+from infctl.view.humanize import duration
 from infctl.view.tones import Tone
 
 _DEPARTURES = {
@@ -44,6 +45,7 @@ def stream(ctx: PageContext, name: str) -> Explanation:
         page.step("See the progress of its move:", "infctl streams show", name)
     if record.routing is not None:
         page.fact("Routing", *_describe_routing(ctx, record, record.routing))
+        _add_waits(page, record.routing)
     if record.transfer is not None:
         _add_pair(page, record, record.transfer)
     page.fact(
@@ -69,6 +71,8 @@ def _describe_routing(ctx: PageContext, record: StreamRecord, choice: RoutingCho
         "cache": "had the shortest expected time to the first token",
         "session": "is the group of its session",
         "pin": "was named by the client or an operator",
+        "drain": "was draining, but had its conversation cached",
+        "turn": "has no room for its context, nor has any other group",
     }
     facts = [
         f"{target} {reasons.get(choice.by, 'was chosen by load: no cached prefix counted')}",
@@ -78,6 +82,16 @@ def _describe_routing(ctx: PageContext, record: StreamRecord, choice: RoutingCho
     ]
     groups = {endpoint.launch: f"group/{name}" for name, endpoint in ctx.snapshot.endpoints.items()}
     return facts + [f"{groups.get(launch, launch)} had {n} cached" for launch, n in choice.elsewhere.items()]
+
+
+def _add_waits(page: Page, choice: RoutingChoice) -> None:
+    if choice.turn_seconds:
+        why = "the caches were full of other conversations, which it would have evicted"
+        page.fact("Turn", f"waited {duration(choice.turn_seconds)}", why)
+    if choice.turn_seconds or choice.by == "turn":
+        page.step("See how much of the caches live conversations need:", "infctl top pools")
+    if choice.sliced:
+        page.fact("Prefill", "in slices, so that the group's other streams could go on")
 
 
 def _add_pair(page: Page, record: StreamRecord, transfer: TransferRecord) -> None:
@@ -111,6 +125,10 @@ def _summarise(ctx: PageContext, record: StreamRecord, moves: list[MoveView]) ->
         )
     if record.migrations:
         return f"migrated {count(record.migrations, 'time')}; the events with the reasons have expired"
+    if not record.launch and record.routing is not None and is_live(record):
+        if record.routing.by == "turn":
+            return "it waits for its turn: the caches are full of other live conversations"
+        return f"its prompt is being prefilled in slices on group/{record.routing.group}"
     if not record.launch:
         return "it has no worker yet"
     if (fault := ctx.snapshot.faults.get((record.group, record.launch))) is not None:

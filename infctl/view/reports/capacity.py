@@ -21,6 +21,7 @@ from infctl.view.documents.build import Doc, as_document
 from infctl.view.documents.columns import Column
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.drains import list_groups_by_node
 from infctl.view.state.labels import nodes_with
 from infctl.view.state.snapshot import Snapshot
@@ -43,6 +44,8 @@ class LossStatusView(View, frozen=True, kw_only=True):
     and null if a prefill rate is unknown; `why` gives the reason.
 
     `bound` counts streams that cannot be replayed and `left` those that lack capacity, both keyed by reason.
+    `liveContextRatio` is the tokens of live conversations over those that the remaining caches can keep, for the worst
+    model. Above 1 the loss is not survived, because steps would wait for their turn.
     """
 
     groups: list[str]
@@ -56,6 +59,7 @@ class LossStatusView(View, frozen=True, kw_only=True):
     bound: dict[str, int]
     left: dict[str, int]
     shares: list[ShareView]
+    live_context_ratio: float | None
 
 
 class LossView(View, frozen=True, kw_only=True, tag_field="kind", tag="Loss"):
@@ -107,6 +111,10 @@ def _plan_loss(snapshot: Snapshot, loss: Loss, within: float) -> LossView:
     running = [stream for stream in snapshot.streams.values() if stream.launch in lost and stream.state not in TERMINAL]
     estimate = absorb(_list_lost_streams(snapshot, running, loss.groups), _list_survivors(snapshot, loss.groups))
     survives, reason = _judge_survival(snapshot, loss.groups, estimate, within)
+    context_ratio = _measure_contexts_after(snapshot, loss.groups)
+    if survives is not False and context_ratio is not None and context_ratio > 1:
+        survives = False
+        reason = f"live contexts would need {context_ratio:.0%} of the remaining caches"
     status = LossStatusView(
         groups=sorted(loss.groups),
         survives=survives,
@@ -118,6 +126,7 @@ def _plan_loss(snapshot: Snapshot, loss: Loss, within: float) -> LossView:
         within_seconds=within,
         bound=estimate.bound,
         left=estimate.left,
+        live_context_ratio=context_ratio,
         shares=[
             ShareView(group=share.group, streams=share.streams, tokens=share.tokens,
                       seconds=round(share.seconds, 3) if share.seconds is not None else None)
@@ -127,6 +136,18 @@ def _plan_loss(snapshot: Snapshot, loss: Loss, within: float) -> LossView:
     return LossView(
         api_version=API_VERSION, metadata=Metadata(name=loss.what, created_at=None), spec=None, status=status
     )
+
+
+def _measure_contexts_after(snapshot: Snapshot, lost: frozenset[str]) -> float | None:
+    ratios = []
+    for model in {endpoint.model for endpoint in snapshot.endpoints.values() if endpoint.group in lost}:
+        endpoints = [endpoint for endpoint in snapshot.endpoints.values() if endpoint.model == model]
+        use = measure_contexts(snapshot, endpoints)
+        lost_use = measure_contexts(snapshot, (endpoint for endpoint in endpoints if endpoint.group in lost))
+        use.cache_tokens -= lost_use.cache_tokens
+        if use.ratio is not None and all(endpoint.cache_tokens for endpoint in endpoints):
+            ratios.append(use.ratio)
+    return max(ratios, default=None)
 
 
 def _judge_survival(
@@ -206,6 +227,11 @@ def _format_seconds(document: Doc) -> str:
     return "-" if value is None else f"{value:.1f}s"
 
 
+def _format_contexts(document: Doc) -> str:
+    ratio = document["status"]["liveContextRatio"]
+    return "-" if ratio is None else f"{ratio:.0%}"
+
+
 def _format_survival(document: Doc) -> str:
     return {True: "yes", False: "NO", None: "unknown"}[document["status"]["survives"]]
 
@@ -218,6 +244,7 @@ COLUMNS = (
     Column("RECOMPUTE", lambda d, _: str(d["status"]["tokens"]), right=True),
     Column("TIME", lambda d, _: _format_seconds(d), right=True),
     Column("UNRECOVERABLE", lambda d, _: str(sum(d["status"]["bound"].values())), right=True),
+    Column("CONTEXTS/KV", lambda d, _: _format_contexts(d), right=True),
     Column("REASON", lambda d, _: d["status"]["why"] or "-", flex=True),
 )
 

@@ -6,9 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from infctl.view.humanize import some_of
-from infctl.view.state.load import failing_groups, find_slowdown
+from infctl.view.state.contexts import measure_pool_contexts
+from infctl.view.state.load import failing_groups, find_slowdown, group_traffic
 from infctl.view.state.replicas import REVERTED, has_old_template, outdated_by_pool
 from infctl.view.state.snapshot import Snapshot
+
+THRASHING_SHARE = 0.7  # of prompt tokens found cached; conversations that fit find over 90 %
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +65,7 @@ def pool_problems(snapshot: Snapshot, name: str, outdated: Sequence[str]) -> Ite
             text = f"{group} decodes {slowdown:g} times slower than its peers"
             hint = "check its GPUs and its host (docs/operate/runbooks/slow-group.md)"
             yield Problem("stragglers", pool, text, f"infctl describe node/{endpoint.node}", hint)
+    yield from _find_thrashing(snapshot, name)
     for failure in status.host_failures if status else ():
         if failure.backing_off:
             text = f"avoids node/{' or node/'.join(failure.nodes)}: {failure.why}"
@@ -89,6 +93,26 @@ def pool_problems(snapshot: Snapshot, name: str, outdated: Sequence[str]) -> Ite
         only_one = verb == "restart" and len(groups) == 1
         command = f"infctl restart group/{groups[0]}" if only_one else f"infctl rollout {verb} {pool}"
         yield Problem("outdated", pool, text, command)
+
+
+def _find_thrashing(snapshot: Snapshot, name: str) -> Iterator[Problem]:
+    """Contexts that do not fit do no harm while the engines have time to prefill them again."""
+    use = measure_pool_contexts(snapshot, name)
+    if use.ratio is None or not (use.waiting or use.ratio > 1):
+        return
+    groups = (group for group, endpoint in snapshot.endpoints.items() if endpoint.pool == name)
+    traffics = [group_traffic(snapshot, group) for group in groups]
+    cached_share = sum(t.cached_tokens for t in traffics) / max(1, sum(t.prompt_tokens for t in traffics))
+    cures = "add replicas, give the engines a host tier with --enable-hierarchical-cache, or run fewer agents at once"
+    if use.waiting:
+        effect = f"{use.waiting} step{' waits' if use.waiting == 1 else 's wait'} for room, or the caches would thrash"
+    elif cached_share < THRASHING_SHARE:
+        effect = f"they thrash: only {cached_share:.0%} of prompt tokens are found"
+        cures += "" if snapshot.pools[name].cache_wait else "; or let steps take turns with cacheWaitSeconds"
+    else:
+        return
+    text = f"live contexts need {use.ratio:.0%} of its caches, so {effect}"
+    yield Problem("caches", f"pool/{name}", text, "infctl top pools", cures)
 
 
 def unplaced_text(role: str, count: int, reasons_by_node: Mapping[str, str]) -> str:

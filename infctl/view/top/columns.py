@@ -58,12 +58,12 @@ def _unit(title: str, key: str, unit: str) -> Column:
     return Column(title, cell, right=True, sort_by=_status_getter(key))
 
 
-def _percent(title: str, key: str) -> Column:
+def _percent(title: str, key: str, *, wide: bool = False) -> Column:
     def cell(document: Doc, now: datetime) -> str:
         value = document["status"][key]
         return "-" if value is None else f"{value:.0%}"
 
-    return Column(title, cell, right=True, sort_by=_status_getter(key))
+    return Column(title, cell, wide, right=True, sort_by=_status_getter(key))
 
 
 _NAME = Column("NAME", lambda d, _: str(d["metadata"]["name"]))
@@ -82,6 +82,17 @@ COLUMNS: dict[TopKind, tuple[Column, ...]] = {
         _unit("MAX TEMP", "hottestGpuCelsius", "°C"),
         _unit("POWER", "gpuPowerWatts", "W"),
     ),
+    TopKind.POOLS: (
+        _NAME,
+        _plain("READY", "groups"),
+        _STREAMS,
+        _RATE,
+        _percent("CACHED", "cacheHitRatio"),
+        _percent("CONTEXTS/KV", "liveContextRatio"),
+        _plain("WAITING", "waitingForTurn"),
+        _plain("CONTEXT TOKENS", "liveContextTokens", wide=True),
+        _plain("KV TOKENS", "cacheTokens", wide=True),
+    ),
     TopKind.GROUPS: (
         _NAME,
         GROUP_STATUS,
@@ -97,6 +108,7 @@ COLUMNS: dict[TopKind, tuple[Column, ...]] = {
         ),
         _plain("POOL", "pool", wide=True, right=False),
         _plain("TOKENS", "tokensInFlight", wide=True),
+        _percent("CONTEXTS/KV", "liveContextRatio", wide=True),
     ),
     TopKind.GPUS: (
         _plain("NODE", "node", right=False),

@@ -17,6 +17,7 @@ from infctl.view.documents.build import Doc, as_document
 from infctl.view.gpu.sample import LiveGpus, format_clock_reasons
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.drains import group_phase, list_groups_by_node, node_phase
 from infctl.view.state.gpus import every_gpu
 from infctl.view.state.load import GroupTraffic, group_traffic
@@ -50,7 +51,8 @@ class GroupLoadStatus(View, frozen=True, kw_only=True):
     """`capacity` is the limit on running plus queued requests; null without an endpoint. Latencies cover the last
     minute. If `ownerHeard` is false, `phase` is the last one known.
 
-    `cacheHitRatio` is the share of recent prompt tokens that were cached.
+    `cacheHitRatio` is the share of recent prompt tokens that were cached. `liveContextRatio` is the tokens of its live
+    conversations over those that its caches can keep.
     """
 
     phase: str | None
@@ -66,6 +68,7 @@ class GroupLoadStatus(View, frozen=True, kw_only=True):
     oldest_at: str | None
     cache_hit_ratio: float | None
     predicted_cache_hit_ratio: float | None
+    live_context_ratio: float | None
 
 
 class GroupLoad(View, frozen=True, kw_only=True, tag_field="kind", tag="GroupLoad"):
@@ -75,6 +78,30 @@ class GroupLoad(View, frozen=True, kw_only=True, tag_field="kind", tag="GroupLoa
     metadata: Metadata
     spec: None
     status: GroupLoadStatus
+
+
+class PoolLoadStatus(View, frozen=True, kw_only=True):
+    """Its live conversations have `liveContextTokens`, and the caches of its ready `groups` can keep `cacheTokens`.
+    Their ratio is null if an engine's capacity is unknown. So many steps are `waitingForTurn`, for room in a cache.
+    """
+
+    groups: int
+    streams: int
+    tokens_per_second: float
+    cache_hit_ratio: float | None
+    live_context_tokens: int
+    cache_tokens: int | None
+    live_context_ratio: float | None
+    waiting_for_turn: int
+
+
+class PoolLoad(View, frozen=True, kw_only=True, tag_field="kind", tag="PoolLoad"):
+    """A pool's current load, summed over its groups."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: PoolLoadStatus
 
 
 class GpuLoadStatus(View, frozen=True, kw_only=True):
@@ -152,6 +179,7 @@ class KeyLoad(View, frozen=True, kw_only=True, tag_field="kind", tag="KeyLoad"):
 
 class TopKind(StrEnum):
     NODES = "nodes"
+    POOLS = "pools"
     GROUPS = "groups"
     GPUS = "gpus"
     GATEWAYS = "gateways"
@@ -161,6 +189,7 @@ class TopKind(StrEnum):
 NEEDS: dict[TopKind, tuple[str, ...]] = {
     TopKind.NODES: ("nodes", "groups", "endpoints", "gateways"),
     TopKind.GROUPS: ("nodes", "groups", "endpoints", "gateways"),
+    TopKind.POOLS: ("pools", "groups", "endpoints", "gateways"),
     TopKind.GPUS: ("nodes",),
     TopKind.GATEWAYS: ("gateways",),
     TopKind.KEYS: ("gateways",),
@@ -185,6 +214,27 @@ def _to_seconds(ms: float | None) -> float | None:
 
 def _ratio(part: int, whole: int) -> float | None:
     return round(part / whole, 3) if whole else None
+
+
+def _pool_views(snapshot: Snapshot, live: Live) -> list[View]:
+    views: list[View] = []
+    for name in sorted(snapshot.pools):
+        endpoints = [endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == name]
+        traffics = [group_traffic(snapshot, endpoint.group) for endpoint in endpoints]
+        cached_tokens = sum(traffic.cached_tokens for traffic in traffics)
+        contexts = measure_contexts(snapshot, endpoints)
+        status = PoolLoadStatus(
+            groups=sum(endpoint.state == "ready" for endpoint in endpoints),
+            streams=sum(traffic.streams for traffic in traffics),
+            tokens_per_second=round(sum(traffic.tokens_per_s for traffic in traffics), 1),
+            cache_hit_ratio=_ratio(cached_tokens, sum(traffic.prompt_tokens for traffic in traffics)),
+            live_context_tokens=contexts.tokens,
+            cache_tokens=contexts.cache_tokens or None,
+            live_context_ratio=contexts.ratio,
+            waiting_for_turn=contexts.waiting,
+        )
+        views.append(PoolLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status))
+    return views
 
 
 def _group_views(snapshot: Snapshot, live: Live) -> list[View]:
@@ -215,6 +265,7 @@ def _group_view(snapshot: Snapshot, name: str) -> GroupLoad:
         oldest_at=text_of(traffic.oldest_at_ms) if traffic.oldest_at_ms else None,
         cache_hit_ratio=_ratio(traffic.cached_tokens, traffic.prompt_tokens),
         predicted_cache_hit_ratio=_ratio(traffic.predicted_tokens, traffic.prompt_tokens),
+        live_context_ratio=measure_contexts(snapshot, [endpoint]).ratio if endpoint else None,
     )
     return GroupLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status)
 
@@ -327,6 +378,7 @@ def _to_number(value: Any) -> float | None:
 
 _BUILDERS: dict[TopKind, Callable[[Snapshot, Live], list[View]]] = {
     TopKind.NODES: _node_views,
+    TopKind.POOLS: _pool_views,
     TopKind.GROUPS: _group_views,
     TopKind.GPUS: _gpu_views,
     TopKind.GATEWAYS: _gateway_views,

@@ -30,7 +30,10 @@ MAX_STEPS_AHEAD = 12
 
 
 class Demand(NamedTuple):
-    """A role's load at one moment. `kv` and `prefill` are in units of one group's memory and time."""
+    """A role's load at one moment. `kv` and `prefill` are in units of one group's memory and time.
+
+    `kv` also counts the contexts of conversations between two steps, which an engine reports as free.
+    """
 
     waiting: float
     streams: float  # with those that wait
@@ -124,7 +127,7 @@ def _measure_demand(pool: Pool, groups: Sequence[Group]) -> Demand:
         waiting=queued + sum(load.waiting - load.just_sent for load in loads),
         streams=queued + sum(load.streams for load in loads),
         tokens=sum(load.tokens for load in loads),
-        kv=sum(load.kv_usage or 0.0 for load in loads),
+        kv=sum(max(load.kv_usage or 0.0, load.context_share) for load in loads),
         prefill=prefill_seconds / 60,
         served_per_s=sum(max(load.served, load.attempts) for load in loads) / 60,
         refused_per_s=pool.refused_per_s,

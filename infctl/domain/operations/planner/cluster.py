@@ -70,6 +70,7 @@ class Load:
     just_sent: int = 0
     served: int = 0
     probes: int = 0
+    context_share: float = 0.0  # of its caches, which live conversations need; those that wait for room count too
 
     @property
     def uncached_tokens(self) -> int:
