@@ -1,25 +1,27 @@
 """A drill's load generator. It is a separate process, so that measurement is independent of fault injection.
 
-Input (JSON lines): the options, then `leave`, `burst` and `end`. Output: `flowing` once streams have tokens, a `beat`
-every half second, an `answer` per finished request, and `ended`. It exits when its stdin closes.
+Input (JSON lines): the options, then `leave`, `burst`, `converse` and `end`. Output: `flowing` once streams have
+tokens, a `beat` every half second, an `answer` per finished request, and `ended`. It exits when its stdin closes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import random
 import ssl
 import sys
 import time
 from collections import Counter
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 
 import httpx
 
 from infctl.client.drill.load_client import LoadClient, LoadOptions
-from infctl.domain.drill.verdict import Sender
+from infctl.domain.drill.verdict import RequestResult, Sender
 
 PROMPTS = 4
 BUCKET_S = 0.25
@@ -28,6 +30,9 @@ BURST_ARRIVAL_S = 1.5  # for a burst to fill the queues
 MAX_POOLED = 100  # httpx scans its whole pool for each request, which would hold a burst up for seconds
 OVERTAKERS = 2  # requests of each kind that must overtake a burst
 _MIN_FLOWING_STREAMS = 3  # streams with tokens
+TOOL_SECONDS = 0.5  # between two steps of a conversation
+COMPARED_CONVERSATIONS = 4  # their last steps run again; each may cost a whole prefill
+_WORDS = range(100, 356)  # ids that every vocabulary has
 
 
 class LoadGenerator:
@@ -47,6 +52,9 @@ class LoadGenerator:
         self._max_lag = 0.0
         self._flowing = False
         self._leaving = 0  # clients that are still to disconnect
+        self._conversations: list[asyncio.Task[None]] = []
+        self._returned = 0  # conversations that have had two steps
+        self._is_ending = False
 
     async def run(self) -> None:
         limits = httpx.Limits(max_connections=None)
@@ -59,17 +67,19 @@ class LoadGenerator:
             commands = asyncio.create_task(self._run_commands())
             ticks = asyncio.create_task(self._tick())
             try:
-                if self._options.exact:
-                    self._references = list(await asyncio.gather(*(self._fetch_reference(n) for n in range(PROMPTS))))
+                if self._options.exact and not self._options.conversation_percent:
+                    prompts = map(_prompt, range(PROMPTS))
+                    self._references = list(await asyncio.gather(*map(self._fetch_reference, prompts)))
                 arrivals = asyncio.create_task(self._start_clients())
                 grace_period = await commands
                 arrivals.cancel()
-                if grace_period and self._running:
-                    await asyncio.wait(self._running, timeout=grace_period)
+                self._is_ending = True
+                if grace_period and (self._running or self._conversations):
+                    await asyncio.wait([*self._running, *self._conversations], timeout=grace_period)
             finally:
-                for task in [commands, ticks, *self._running]:
+                for task in [commands, ticks, *self._running, *self._conversations]:
                     task.cancel()
-                await asyncio.gather(*self._running, return_exceptions=True)
+                await asyncio.gather(*self._running, *self._conversations, return_exceptions=True)
         last_bucket = max(self._tokens_by_bucket, default=0)
         emit(
             kind="ended",
@@ -80,6 +90,9 @@ class LoadGenerator:
 
     async def _start_clients(self) -> None:
         """Start clients on a fixed schedule (open loop), catching up after delays."""
+        if self._options.conversation_percent:
+            self._add_conversations(self._options.conversation_percent)
+            return
         due = time.monotonic()
         while True:
             while due <= time.monotonic():
@@ -102,6 +115,40 @@ class LoadGenerator:
             return
         async with self._open_http() as http:
             emit(kind="answer", **asdict(await client.run(http, reference)))
+
+    def _add_conversations(self, percent: int) -> None:
+        """Start conversations until their first prompts need so much of the caches."""
+        wanted = max(2, self._options.cache_tokens * percent // 100 // max(1, self._options.context_tokens))
+        for number in range(len(self._conversations), wanted):
+            self._conversations.append(asyncio.create_task(self._converse(number)))
+
+    async def _converse(self, conversation: int) -> None:
+        """Send step after step, each with the answers so far, while the engine's context has room for them."""
+        options = self._options
+        context = random.choices(_WORDS, k=options.context_tokens)
+        for turn in range(1, options.context_tokens // options.tokens):
+            client = LoadClient(options, self._started_count, context, self._count_tokens)
+            self._started_count += 1
+            result = replace(await client.run(self._http, None), turn=turn)
+            if result.ended == "done":
+                await asyncio.sleep(TOOL_SECONDS)
+            is_last = self._is_ending or result.ended != "done"
+            if self._is_ending and result.ended == "done" and options.exact and conversation < COMPARED_CONVERSATIONS:
+                result = await self._compare(result, context, client.ids)
+            emit(kind="answer", **asdict(result))
+            self._returned += turn == 2
+            if not self._flowing and (is_last or self._returned == len(self._conversations)):
+                self._flowing = True
+                emit(kind="flowing")
+            if is_last:
+                return
+            context = context + client.ids
+
+    async def _compare(self, result: RequestResult, prompt: list[int], ids: list[int]) -> RequestResult:
+        if (reference := await self._fetch_reference(prompt)) is None:
+            return result
+        differences = (index for index, pair in enumerate(zip_longest(ids, reference)) if pair[0] != pair[1])
+        return replace(result, compared=True, differs=next(differences, -1))
 
     def _count_tokens(self, tokens: int) -> None:
         self._tokens_by_bucket[int((time.monotonic() - self._options.began) / BUCKET_S)] += tokens
@@ -135,6 +182,8 @@ class LoadGenerator:
                     self._leaving += count
                 case {"do": "burst", "count": count}:
                     await self._burst(count)
+                case {"do": "converse", "percent": percent}:
+                    self._add_conversations(percent)
                 case {"do": "end", "patience": patience}:
                     return float(patience)
         return 0.0
@@ -158,13 +207,13 @@ class LoadGenerator:
             self._running[task].leave()
             task.cancel()
 
-    async def _fetch_reference(self, prompt: int) -> list[int] | None:
-        """Run the request without streaming, before any fault is injected."""
+    async def _fetch_reference(self, prompt: str | list[int]) -> list[int] | None:
+        """Run the request without streaming, while no fault is active."""
         options = self._options
         for attempt in range(3):
             address = options.gateways[attempt % len(options.gateways)]
             try:
-                body = options.body(_prompt(prompt))
+                body = options.body(prompt)
                 response = await self._http.post(
                     f"{address}/v1/completions", json=body, headers=options.headers, timeout=60
                 )

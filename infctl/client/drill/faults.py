@@ -33,8 +33,9 @@ from infctl.store.notifications import put_intent
 from infctl.store.records.cluster import Generation
 from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
+from infctl.view.state.contexts import measure_contexts
 
-RESTART_S = 60.0  # time for one group's streams to finish or migrate
+RESTART_S = 180.0  # time for one group's streams and conversations to finish or move
 BEGIN_S = 10.0  # the intent expires if the daemon has not started by then
 SLACK_S = 20.0
 TRANSFER_S = 60.0  # wait for a transfer to be held, and then for its request to go elsewhere
@@ -75,6 +76,8 @@ async def inject_fault(hit: Hit, context: FaultContext) -> str:
             return await _signal(hit, signal.SIGKILL, "ZX", "killed")
         case Act.FREEZE:
             return await _signal(hit, signal.SIGSTOP, "T", "stopped")
+        case Act.BURST if hit.fault.part is Part.CONVERSATIONS:
+            return await _overfill_caches(hit, context)
         case Act.LEAVE | Act.BURST:
             context.load_generator.send(do=str(hit.fault.act), count=hit.fault.count)
         case Act.FULL_DISK:
@@ -86,6 +89,15 @@ async def inject_fault(hit: Hit, context: FaultContext) -> str:
             for group in hit.groups:
                 await _restart(group, context)
     return f"{hit.fault.act} done"
+
+
+async def _overfill_caches(hit: Hit, context: FaultContext) -> str:
+    """Add conversations, and let them run for the fault's duration. Return how full the gateways found the caches."""
+    context.load_generator.send(do="converse", percent=hit.fault.count)
+    await asyncio.sleep(hit.fault.lasts)
+    snapshot = await read_prefixes(context.store, context.keys, ("endpoints", "gateways"))
+    use = measure_contexts(snapshot, snapshot.endpoints.values())
+    return f"live contexts need {use.ratio:.0%} of the caches" if use.tokens > use.cache_tokens > 0 else ""
 
 
 async def _inject_during_transfer(hit: Hit, context: FaultContext, layout: Layout) -> str:

@@ -33,6 +33,7 @@ class LoadOptions:
     """Settings shared by all clients. `began` is the drill's start in monotonic seconds.
 
     With `exact`, responses are compared with a reference run. `ca` is trusted in addition to the system's CAs.
+    Conversations begin with `context_tokens` each, and fill `conversation_percent` of the pool's `cache_tokens`.
     """
 
     gateways: tuple[str, ...]
@@ -46,11 +47,14 @@ class LoadOptions:
     headers: dict[str, str] = field(default_factory=dict)
     ca: str = ""
     other_key: str = ""  # the API key of a second tenant, if the gateways know one
+    conversation_percent: int = 0
+    context_tokens: int = 0
+    cache_tokens: int = 0
 
-    def body(self, prompt: str) -> dict[str, Any]:
+    def body(self, prompt: str | list[int]) -> dict[str, Any]:
         return {
             "model": self.model,
-            "prompt": prompt + " streams" * self.prompt_words,
+            "prompt": prompt + " streams" * self.prompt_words if isinstance(prompt, str) else prompt,
             "max_tokens": self.tokens,
             "temperature": 0,
             "ignore_eos": True,
@@ -74,7 +78,7 @@ class LoadClient:
         self,
         options: LoadOptions,
         number: int,
-        prompt: str,
+        prompt: str | list[int],
         on_tokens: Callable[[int], None],
         sender: Sender = Sender.USUAL,
     ) -> None:
@@ -91,6 +95,7 @@ class LoadClient:
         self._last_event_id = ""
         self._stream = ""
         self._recomputed = 0
+        self._cached_share = 0.0
         self._reconnects = 0
         self._is_leaving = False
         self.started_at = time.monotonic()
@@ -98,6 +103,10 @@ class LoadClient:
     @property
     def tokens(self) -> int:
         return len(self._received.ids)
+
+    @property
+    def ids(self) -> list[int]:
+        return self._received.ids
 
     def leave(self) -> None:
         """Mark the next cancellation as a deliberate disconnect."""
@@ -193,6 +202,8 @@ class LoadClient:
         ids = [token for choice in body.get("choices") or () for token in choice.get("token_ids") or ()]
         if usage := body.get("usage"):
             self._recomputed = int((usage.get("infctl") or {}).get("recomputed_tokens") or 0)
+            cached_tokens = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+            self._cached_share = round(cached_tokens / (usage.get("prompt_tokens") or 1), 3)
         if not ids:
             return
         self._received.frame(ids, event_id)
@@ -237,4 +248,5 @@ class LoadClient:
             recomputed=self._recomputed,
             came_back=self._reconnects,
             sender=self._sender,
+            cached=self._cached_share,
         )

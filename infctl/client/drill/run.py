@@ -161,9 +161,9 @@ class DrillRun:
     async def _start_load(self, load_generator: ChildProcess) -> None:
         traffic = self._drill.traffic
         target = self._target
-        snapshot = await read_prefixes(target.store, target.keys, ("gateways",))
+        snapshot = await read_prefixes(target.store, target.keys, ("gateways", "endpoints"))
         names = target.cluster.gateways.values() if target.cluster else sorted(snapshot.gateways)
-        load_options = {
+        load_options: dict[str, Any] = {
             "gateways": [snapshot.gateways[name].url for name in names if name in snapshot.gateways],
             "model": target.model,
             "tokens": traffic.tokens,
@@ -176,6 +176,12 @@ class DrillRun:
             "prompt_words": traffic.prompt_words,
             "group": min(self._endpoints.launches, default="") if traffic.one_group else "",
         }
+        if traffic.conversation_percent:
+            endpoints = snapshot.endpoints.values()
+            longest = min((endpoint.context_length for endpoint in endpoints), default=0)
+            load_options["context_tokens"] = longest // 2  # the other half is for its steps
+            load_options["cache_tokens"] = sum(endpoint.total_cache_tokens for endpoint in endpoints)
+            load_options["conversation_percent"] = traffic.conversation_percent
         load_generator.send(wish=load_options, per_second=traffic.per_second, most=traffic.most)
 
     async def _inject_and_recover(

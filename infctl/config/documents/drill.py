@@ -31,7 +31,7 @@ TARGETS_BY_ACT: dict[Act, frozenset[Target]] = {
     ),
     Act.CUT: WIRED | {Target.KV_TRANSFER},
     Act.LEAVE: frozenset({Target.CLIENTS}),
-    Act.BURST: frozenset({Target.CLIENTS}),
+    Act.BURST: frozenset({Target.CLIENTS, Target.CONVERSATIONS}),
     Act.RESTART: frozenset({Target.GROUPS, Target.REPLICAS}),
     Act.FULL_DISK: frozenset({Target.DAEMON}),
     Act.XID_79: frozenset({Target.GPU}),
@@ -72,13 +72,14 @@ class FaultPart(Part):
 
 class TrafficPart(Part):
     """New streams per second, tokens per stream, maximum concurrency, whether all go to one group, and extra words
-    in each prompt."""
+    in each prompt. With `conversationPercent`, the traffic is conversations that fill so much of the caches."""
 
     per_second: SomeSeconds = 2.0
     tokens: int = Field(default=60, ge=2, le=4096)
     most: int = Field(default=16, ge=1, le=1000)
     one_group: bool = False
     prompt_words: int = Field(default=0, ge=0, le=100_000)
+    conversation_percent: int = Field(default=0, ge=0, le=400)
 
 
 class LimitsPart(Part):
@@ -90,7 +91,8 @@ class LimitsPart(Part):
 
 class PromisePart(Part):
     """What the verdict asserts: the longest pause, TTFT and time until all groups are ready, the allowed error types,
-    how many streams may migrate, and whether the engines' KV usage must return to that of idle ones."""
+    how many streams may migrate, whether the engines' KV usage must return to that of idle ones, and the share of its
+    prompt that each later step of a conversation, or their mean, finds cached."""
 
     pause_seconds: SomeSeconds = 10.0
     first_token_seconds: SomeSeconds = 10.0
@@ -98,6 +100,8 @@ class PromisePart(Part):
     errors: list[Errors] = Field(default_factory=list)
     moved: int | None = Field(default=None, ge=0)
     kv_released: bool = False
+    cached_each: float = Field(default=0.0, ge=0, le=1)
+    cached_mean: float = Field(default=0.0, ge=0, le=1)
 
 
 class DrillPart(Part):

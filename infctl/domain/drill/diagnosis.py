@@ -37,6 +37,8 @@ def expect_finding(hit: Hit) -> str:
             return f"(?:avoids|a request failed on) {target}"
         case _, Part.KV_TRANSFER:
             return f"a request failed on {target}: kv-transfer"
+        case Act.BURST, Part.CONVERSATIONS:
+            return "caches: .* live contexts need"
         case Act.BURST, _:
             return "sheds requests"
     return {

@@ -41,6 +41,7 @@ class Part(StrEnum):
     TO_WORKER = "gateway-to-worker"  # requests from gateways to a group
     FROM_WORKER = "worker-to-gateway"  # and its responses
     CLIENTS = "clients"
+    CONVERSATIONS = "conversations"  # of agents, which send their whole context at each step
     GROUPS = "groups"
     REPLICAS = "replicas"  # the groups that the controller makes from a pool's template
     CONTROLLER = "controller"
@@ -65,7 +66,8 @@ LIVE_ROLLOUT_S = 4 * 3600.0  # every group of a real pool loads its model, one a
 class Fault:
     """Injected `after` seconds of traffic and reverted after `lasts` seconds, which restarts what was killed.
 
-    `count` is the number of clients that disconnect, or of requests in a burst.
+    `count` is the number of clients that disconnect, or of requests in a burst. For a burst of conversations, it is
+    the percentage of the caches that all of them need.
     """
 
     act: Act
@@ -88,6 +90,7 @@ class Traffic:
     most: int = 16
     one_group: bool = False
     prompt_words: int = 0  # added to each prompt, so that its prefix counts in routing
+    conversation_percent: int = 0  # of the caches; if set, the only traffic is conversations that fill so much
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +108,8 @@ class Expectations:
     `pause`: the longest gap in a stream. `first_token`: the longest TTFT. `ready`: until all groups are ready again.
     `errors`: allowed error types. `moved`: the most streams that may migrate (None: any). `timed`: enforce the times.
     `exact`: output must match an uninterrupted run. `alone`: the cluster has no other clients.
-    `kv_released`: afterwards the engines hold no KV for any request.
+    `kv_released`: afterwards the engines hold no KV for any request. `cached_each` and `cached_mean`: the share of its
+    prompt that each later step of a conversation finds cached, and that they find on average.
     """
 
     pause: float = 10.0
@@ -117,6 +121,8 @@ class Expectations:
     exact: bool = True
     alone: bool = True
     kv_released: bool = False
+    cached_each: float = 0.0
+    cached_mean: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

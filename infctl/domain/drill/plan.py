@@ -213,6 +213,8 @@ def aim(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefus
             return Hit(fault, "one of the drill's own streams")
         case Part.CLIENTS:
             return Hit(fault, f"{fault.count} client{'s' if fault.count > 1 else ''}")
+        case Part.CONVERSATIONS:
+            return Hit(fault, f"conversations for {fault.count} % of the caches")
         case Part.GROUPS:
             groups = tuple(group.name for group in layout.groups)
             if len(groups) < 2:

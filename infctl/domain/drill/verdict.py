@@ -6,13 +6,16 @@ measured scheduling lag of the recording machine.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from statistics import fmean
 
 from infctl.domain.drill.diagnosis import expect_finding, is_hidden
 from infctl.domain.drill.model import Act, Expectations, Part
 from infctl.domain.drill.plan import Hit
+from infctl.domain.request.prefill import MIN_PREFILL_SECONDS
 
 MIN_WAITING = 8  # with fewer requests in the queue, their order proves nothing
 MIN_OVERTAKEN = 0.2  # of the waiting requests; many others start in the same batch, and some are on the engine already
@@ -32,7 +35,8 @@ class RequestResult:
 
     `ended` is `done`, `error` or `refused` (before any token; both with a `type`), `left` (the client disconnected) or
     `cut`. `wrong` lists position and digest mismatches. `differs` is the first token that differs from an uninterrupted
-    run (-1: none); `compared`: such a run was available.
+    run (-1: none); `compared`: such a run was available. A step of a conversation has a `turn` from 1 on, and found
+    the share `cached` of its prompt.
     """
 
     number: int
@@ -54,6 +58,8 @@ class RequestResult:
     recomputed: int = 0
     came_back: int = 0
     sender: str = Sender.USUAL
+    turn: int = 0
+    cached: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,12 +122,13 @@ def judge(expectations: Expectations, facts: Observations) -> list[Check]:
         *_check_tokens(expectations, facts),
         *_check_endings(expectations, facts),
         *_check_migrations(expectations, facts),
+        *_check_cached(expectations, facts),
         *_check_times(expectations, facts),
         *_check_cleanup(expectations, facts),
         *_check_named(facts),
         check_findings(facts.findings),
     ]
-    if any(hit.fault.act is Act.BURST for hit in facts.hits):
+    if any((hit.fault.act, hit.fault.part) == (Act.BURST, Part.CLIENTS) for hit in facts.hits):
         checks.append(_check_overtaking("interactive requests overtake the burst", Sender.INTERACTIVE, facts.answers))
         checks.append(_check_overtaking("another key's requests overtake the burst", Sender.OTHER_KEY, facts.answers))
     return checks
@@ -191,7 +198,7 @@ def _check_effect(hit: Hit, effect: str, facts: Observations) -> Check:
     if hit.fault.act is Act.LEAVE:
         disconnected = sum(answer.ended == "left" for answer in facts.answers)
         return Check(name, disconnected >= hit.fault.count, f"{disconnected} clients disconnected mid-stream")
-    if hit.fault.act is Act.BURST:
+    if hit.fault.act is Act.BURST and hit.fault.part is Part.CLIENTS:
         refused = sum(answer.ended == "refused" for answer in facts.answers)
         return Check(name, refused > 0, f"{refused} of {len(facts.answers)} requests were rejected")
     return Check(name, bool(effect), effect or "no effect was observed")
@@ -236,6 +243,22 @@ def _check_migrations(expectations: Expectations, facts: Observations) -> Iterat
     detail = tuple(f"request {a.number} had {a.recomputed} tokens recomputed" for a in moved[:_MAX_EXAMPLES])
     name = "no stream migrates" if not expectations.moved else f"at most {expectations.moved} streams migrate"
     yield Check(name, len(moved) <= expectations.moved, f"{len(moved)} moved", detail)
+
+
+def _check_cached(expectations: Expectations, facts: Observations) -> Iterator[Check]:
+    shares = [answer.cached for answer in facts.answers if answer.turn > 1 and answer.ended == "done"]
+    first_steps = (answer.first - answer.at for answer in facts.answers if answer.turn == 1 and answer.first)
+    prefill_seconds = min(first_steps, default=math.inf)
+    for which, bound, measure in (
+        ("every", expectations.cached_each, min),
+        ("the mean", expectations.cached_mean, fmean),
+    ):
+        name = f"{which} step finds {bound:.0%} of its context cached"
+        if bound and prefill_seconds < 2 * MIN_PREFILL_SECONDS:  # a TTFT is more than the prefill
+            yield skipped_check(name, f"a context takes only {prefill_seconds:.2f} s, so none is moved or held")
+        elif bound:
+            share = measure(shares) if shares else 0.0
+            yield Check(name, share >= bound, f"{share:.0%} over {len(shares)} steps")
 
 
 def _check_times(expectations: Expectations, facts: Observations) -> Iterator[Check]:
