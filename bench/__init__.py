@@ -6,6 +6,7 @@ MODULES = {
     "chat_layer": "bench.engine.chat_layer",
     "chats": "bench.gateway.chats",
     "containers": "bench.node.containers",
+    "conversations": "bench.recovery.conversations",
     "embeddings": "bench.engine.embeddings",
     "frames": "bench.gateway.frames",
     "gateway": "bench.gateway.overhead",

@@ -134,7 +134,8 @@ async def _wait_ready(peer: Peer, place: Place) -> None:
 def _router(module: str) -> Callable[[Place, int, int], dict[str, list[str]]]:
     def commands(place: Place, port: int, metrics: int) -> dict[str, list[str]]:
         listen = ["--host", "127.0.0.1", "--port", str(port), "--prometheus-port", str(metrics)]
-        workers = ["--worker-urls", place.url, *place.more_urls, "--api-key", place.key, "--policy", place.policy]
+        workers = ["--worker-urls", place.url, *place.more_urls, "--policy", place.policy]
+        workers += ["--api-key", place.key] if place.key else []
         if tls := place.tls:
             listen += ["--tls-cert-path", str(tls.cert), "--tls-key-path", str(tls.key), "--ca-cert-paths", str(tls.ca)]
         return {"proxy": [f"{module}.launch_router", *listen, *workers, "--log-level", "warn"]}

@@ -5,19 +5,26 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import aiohttp
+import msgspec
 
 from infctl.sdk.events import Reader
 from tests.soak.timeline import Span
 
 _WORDS = range(300, 600)  # token ids
+_JSON = {"content-type": "application/json"}
+_encode = msgspec.json.Encoder().encode
 
 
 @dataclass(frozen=True)
 class Agents:
-    """The defaults are a tenth of production's tokens. `timeout` is for silence, as in LangChain."""
+    """The defaults are a tenth of production's tokens. `timeout` is for silence, as in LangChain.
+
+    The first `shared_tokens` of all contexts are the same. After `max_steps`, an agent begins a new conversation.
+    """
 
     count: int
     context_tokens: int = 12_000
@@ -27,6 +34,8 @@ class Agents:
     timeout: float = 120.0
     retry_seconds: float = 1.0
     max_steps: int = 10**6
+    shared_tokens: int = 0
+    has_sessions: bool = False
 
 
 @dataclass
@@ -38,6 +47,8 @@ class Step:
     output: list[int] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     is_complete: bool = False
+    prompt_tokens: int = 0
+    cached_share: float = 0.0  # of its prompt
 
     def list_pauses(self, end: float) -> list[Span]:
         times = self.progress if self.is_complete else [*self.progress, end]
@@ -48,9 +59,13 @@ async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents:
     """Try the step once. Return its error, or ""."""
     sampling = {"temperature": 0, "max_new_tokens": agents.output_tokens, "ignore_eos": True}
     body = {"input_ids": prompt, "sampling_params": sampling, "stream": True}
+    headers = {"x-infctl-session": str(step.agent)} if agents.has_sessions else {}
     reader = Reader()
     try:
-        async with asyncio.timeout(agents.timeout) as silence, http.post(f"{url}/generate", json=body) as response:
+        async with (
+            asyncio.timeout(agents.timeout) as silence,
+            http.post(f"{url}/generate", data=_encode(body), headers=headers | _JSON) as response,
+        ):
             if not response.ok:
                 return str(response.status)
             async for data in response.content.iter_any():
@@ -63,6 +78,7 @@ async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents:
                     if len(event.body["output_ids"]) > len(step.output):
                         step.output = event.body["output_ids"]
                         step.progress.append(time.monotonic())
+                        step.cached_share = event.body["meta_info"]["cached_tokens"] / len(prompt)
     except TimeoutError:
         return "timeout"
     except aiohttp.ClientError:
@@ -70,16 +86,20 @@ async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents:
     return "disconnected"
 
 
-async def run_agent(http: aiohttp.ClientSession, url: str, agents: Agents, number: int, steps: list[Step]) -> None:
-    """Append each step to `steps` as it begins."""
+async def run_agent(
+    http: aiohttp.ClientSession, urls: Sequence[str], agents: Agents, number: int, steps: list[Step]
+) -> None:
+    """Append each step to `steps` as it begins. The steps go to the gateways in turn."""
     rng = random.Random(number)
-    context = rng.choices(_WORDS, k=agents.context_tokens)
-    for _ in range(agents.max_steps):
-        await asyncio.sleep(rng.uniform(0, 2 * agents.tool_seconds))
-        step = Step(number)
-        steps.append(step)
-        while error := await send(http, url, context, agents, step):
-            step.errors.append(error)
-            await asyncio.sleep(agents.retry_seconds)
-        step.is_complete = True
-        context += step.output + rng.choices(_WORDS, k=agents.tool_tokens)
+    shared = random.Random("shared").choices(_WORDS, k=agents.shared_tokens)
+    while True:
+        context = shared + rng.choices(_WORDS, k=agents.context_tokens - len(shared))
+        for turn in range(number, number + agents.max_steps):
+            await asyncio.sleep(rng.uniform(0, 2 * agents.tool_seconds))
+            step = Step(number, prompt_tokens=len(context))
+            steps.append(step)
+            while error := await send(http, urls[turn % len(urls)], context, agents, step):
+                step.errors.append(error)
+                await asyncio.sleep(agents.retry_seconds)
+            step.is_complete = True
+            context += step.output + rng.choices(_WORDS, k=agents.tool_tokens)

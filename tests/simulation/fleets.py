@@ -17,6 +17,7 @@ import psutil
 
 from infctl.adapters.free_port import free_port, free_ports
 from infctl.client.serve.plan import LOAD_DEADLINE
+from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc.state_file import StateFile
@@ -27,6 +28,7 @@ from tests.support.store.etcd import BINARIES, live_etcd
 
 MODEL = "model"
 SLOTS = 256
+MAX_ENGINES = 4  # the balancer watches so many ports
 RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
 # A careful operator's settings, which infctl makes too: without them, a crashed engine lingers for a minute.
 _QUICK_EXIT = {"SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0", "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0"}
@@ -40,6 +42,7 @@ class Fleet(contextlib.AsyncExitStack):
 
     def __init__(self, folder: Path, replicas: int, engine_args: Sequence[str]) -> None:
         super().__init__()
+        self.other_urls: list[str] = []
         self.folder = folder
         self.replicas = replicas
         self._engine_args = list(engine_args)
@@ -53,6 +56,24 @@ class Fleet(contextlib.AsyncExitStack):
         except aiohttp.ClientError:
             return 0
         return len(set(status["routable"]).difference(status.get("quarantined", ())))
+
+    async def count_requests(self, http: aiohttp.ClientSession) -> list[int]:
+        """Ask each engine for its running and waiting requests. One that is down has none."""
+        counts = []
+        for url, key in await self._list_engines():
+            try:
+                async with http.get(f"{url}/v1/loads", headers={"authorization": f"Bearer {key}"}) as response:
+                    loads = (await response.json())["loads"]
+            except aiohttp.ClientError:
+                loads = []
+            counts.append(sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads))
+        return counts
+
+    async def add_gateway(self) -> None:
+        pass
+
+    async def change_pool(self, **spec) -> None:
+        pass
 
     def _find_rank(self, number: int) -> psutil.Process:
         children = psutil.Process(self._find_engine(number)).children()
@@ -113,16 +134,41 @@ class Infctl(Fleet):
             "engineArgs": self._engine_args,
             "env": ENGINE_ENV,
         }
-        spec = {
+        self._spec = {
             "model": MODEL,
             "replicas": self.replicas,
             "launchWaitSeconds": LOAD_DEADLINE,
             "placement": {"useGpus": False, "maxPerNode": 1},
             "template": template,
         }
-        pool = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": MODEL}, "spec": spec}
+        await self.change_pool()
+
+    async def change_pool(self, **spec) -> None:
+        self._spec |= spec
+        pool = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": MODEL}, "spec": self._spec}
         (self.folder / "pool.yaml").write_text(json.dumps(pool))
-        await self._run("apply", "-f", str(self.folder / "pool.yaml"))
+        await self._run("apply", "-f", str(self.folder / "pool.yaml"), "--yes")
+
+    async def add_gateway(self) -> None:
+        name = f"gw{len(self.other_urls) + 2}"
+        url, _ = await self.cluster.spawn_gateway(name, name)
+        self.other_urls.append(url)
+
+    async def add_engines(self, count: int) -> None:
+        for number in range(self.replicas, self.replicas + count):
+            self.cluster.start_other_daemon(number + 1)
+        self.replicas += count
+        await self.change_pool(replicas=self.replicas)
+
+    async def _list_engines(self) -> list[tuple[str, str]]:
+        keys = self.cluster.keys
+        engines = []
+        for number in range(self.replicas):
+            endpoint = await self.cluster.read_record(keys.endpoint(f"{MODEL}-{number}"), EndpointRecord)
+            secret = await self.cluster.read_record(keys.secret(f"{MODEL}-{number}"), Secret)
+            if endpoint and secret:
+                engines.append((endpoint.url, secret.api_key))
+        return engines
 
     async def _run(self, *arguments: str) -> None:
         code, output, errors = await self.cluster.cli(*arguments, timeout=LOAD_DEADLINE)
@@ -169,13 +215,23 @@ class Control(Fleet):
     """Engines that are restarted when they exit, as by systemd, behind `balancer.py`."""
 
     async def start(self) -> None:
-        self._port, *self._ports = free_ports(self.replicas + 1)
+        self._port, *self._ports = free_ports(MAX_ENGINES + 1)
         self.url = self.admin = f"http://127.0.0.1:{self._port}"
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self.push_async_callback(self._stop)
-        for number in range(self.replicas):
-            self.callback(asyncio.create_task(self._keep_running(number)).cancel)
+        self._start_engines(range(self.replicas))
         await self._start_front()
+
+    def _start_engines(self, numbers: range) -> None:
+        for number in numbers:
+            self.callback(asyncio.create_task(self._keep_running(number)).cancel)
+
+    async def add_engines(self, count: int) -> None:
+        self._start_engines(range(self.replicas, self.replicas + count))
+        self.replicas += count
+
+    async def _list_engines(self) -> list[tuple[str, str]]:
+        return [(f"http://127.0.0.1:{port}", "") for port in self._ports[: self.replicas]]
 
     async def _spawn(self, name: str, *arguments: str) -> asyncio.subprocess.Process:
         with open(self.folder / f"{name}.log", "ab") as log:

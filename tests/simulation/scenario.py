@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import statistics
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -30,14 +32,24 @@ SCALED_COSTS = (
     *("--sim-kv-bytes-per-token", "370000", "--sim-first-token-seconds", "0"),
     *("--sim-seed", "0"),  # the same answers in every fleet
 )
+# Engines whose steps slow down with the batch, and that send each token, so that rounds of slices have their real cost.
+REFERENCE_COSTS = (
+    *("--sim-prefill-rate", "7000", "--sim-prefill-depth-factor", "1"),
+    *("--sim-decode-seconds-each", "0.003", "--sim-steps-per-turn", "1"),
+)
 # How far real processes may differ, whose code takes time.
 TOLERANCE = 0.25
 TOLERANCE_SECONDS = 0.5
+CROWDED_SHARE = 0.8  # of the caches; from there on, whole contexts may fit in none
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """The faults begin when the clients have run for `warm_up_seconds`, and the next `seconds` are measured."""
+    """The faults begin when the clients have run for `warm_up_seconds`, and the next `seconds` are measured.
+
+    So many `late_agents` start together with the faults. `pool` changes infctl's spec. If each engine keeps only
+    `cache_tokens`, steps may wait for their turn while the agents' contexts do not fit.
+    """
 
     faults: Callable[[Fleet], Awaitable[object]]
     replicas: int = 2
@@ -46,12 +58,19 @@ class Scenario:
     load_seconds: float = LOAD_SECONDS
     warm_up_seconds: float = 15.0
     seconds: float = 40.0
+    late_agents: int = 0
+    gateways: int = 1
+    cache_tokens: float = math.inf
+    pool: Mapping[str, object] = field(default_factory=dict)
     can_be_real: bool = True  # real processes share one network, one clock and one history
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """`ready` has samples of the number of ready engines, and `answers` each agent's outputs."""
+    """`ready` has samples of the number of ready engines, and `answers` each agent's outputs.
+
+    `steps` includes those before the faults, which `began` at that time.
+    """
 
     completed: int
     errors: Counter[str]
@@ -59,6 +78,22 @@ class Outcome:
     ready: list[int]
     answers: dict[int, list[list[int]]]
     problems: list[str]
+    steps: list[Step]
+    began: float
+
+    @property
+    def later_steps(self) -> list[Step]:
+        """Those that began after the faults did, and have got a token."""
+        return [step for step in self.steps if step.progress[0] > self.began and step.output]
+
+    def measure_rate(self, start: float, end: float) -> float:
+        """Return the steps a second, in seconds from the faults. It counts tokens, as whole steps come in waves."""
+        tokens = sum(
+            (len(step.output) / (len(step.progress) - 1)) * (start <= at - self.began < end)
+            for step in self.steps
+            for at in step.progress[1:]
+        )
+        return tokens / max(len(step.output) for step in self.steps) / (end - start)
 
     def __str__(self) -> str:
         errors = ", ".join(f"{count} {error}" for error, count in self.errors.items()) or "none"
@@ -98,10 +133,14 @@ async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> O
     ):
 
         async def is_whole() -> bool:
-            return await fleet.count_ready(http) == scenario.replicas
+            return await fleet.count_ready(http) == fleet.replicas
 
         deadline = scenario.load_seconds + BACKOFF_SECONDS
         await fleet.start()
+        if scenario.pool:
+            await fleet.change_pool(**scenario.pool)
+        for _ in range(1, scenario.gateways):
+            await fleet.add_gateway()
         await wait_for(is_whole, "the engines are ready", deadline)
         outcome = await _measure(scenario, fleet, http)
         try:
@@ -117,16 +156,19 @@ async def _measure(scenario: Scenario, fleet: Fleet, http: aiohttp.ClientSession
     engines = Engines()
     without_room: list[Span] = []
     async with asyncio.TaskGroup() as tasks:
-        numbers = range(scenario.agents.count)
-        clients = [tasks.create_task(run_agent(http, fleet.url, scenario.agents, number, steps)) for number in numbers]
+        run = partial(run_agent, http, [fleet.url, *fleet.other_urls], scenario.agents, steps=steps)
+        clients = [tasks.create_task(run(number)) for number in range(scenario.agents.count)]
         await asyncio.sleep(scenario.warm_up_seconds)
+        clients += [tasks.create_task(run(len(clients) + number)) for number in range(scenario.late_agents)]
         measured = Span(time.monotonic(), time.monotonic() + scenario.seconds)
         tasks.create_task(scenario.faults(fleet))
         while time.monotonic() < measured.end:
             ready.append(await fleet.count_ready(http))
             if kernel.processes and isinstance(fleet, Infctl):  # only a simulation can look into engines
                 engines.sample()
-            update_spans(without_room, time.monotonic(), is_active=not engines.with_room)
+            contexts = {step.agent: step.prompt_tokens for step in steps}
+            is_crowded = sum(contexts.values()) > CROWDED_SHARE * scenario.cache_tokens * max(1, ready[-1])
+            update_spans(without_room, time.monotonic(), is_active=is_crowded or not engines.with_room)
             await asyncio.sleep(POLL_SECONDS)
         for client in clients:
             client.cancel()
@@ -146,4 +188,6 @@ async def _measure(scenario: Scenario, fleet: Fleet, http: aiohttp.ClientSession
         ready=ready,
         answers=answers,
         problems=problems,
+        steps=steps,
+        began=measured.start,
     )

@@ -1,0 +1,223 @@
+"""Measures what agents get done through a restart, a crash and full caches, beside sglang-router.
+
+`python -m bench.run conversations [--only LETTERS] [--gateways N] [--quick]`, about six minutes for each event
+
+  a  48 agents on three replicas with ample caches, and one replica is restarted
+  b  the same with caches that are 70 % full, and one replica dies and loads for 100 s
+  c  36 agents on two such replicas; 18 more arrive, and later two more replicas
+
+An agent sends its whole conversation, reads 60 tokens, runs a tool for 2 s on average and appends 50 tokens. Contexts
+begin at 12,000 tokens, and the simulated engines prefill 7,000 a second. Both are a tenth of production's, so the times
+are production's. The two routers run at the same time, each with its own engines and agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import statistics
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from bench.harness import peers, verdict
+from bench.harness.report import make_report
+from tests.simulation.agents import Agents
+from tests.simulation.fleets import MODEL, Control, Fleet, Infctl
+from tests.simulation.scenario import REFERENCE_COSTS, Outcome, Scenario, run_scenario
+
+ROUTER = "sglang-router"
+SMALL_CACHE = 290_000
+WARM_UP_SECONDS = 70.0  # the first steps of all agents take half of it
+WINDOW_SECONDS = 20.0  # of a rate; about three steps of each agent
+SHORT_LOAD_SECONDS = 20.0  # where the time of a load makes no difference
+CROWDED_SECONDS = 130.0  # before replicas are added; longer than a turn
+
+
+class Router(Control):
+    """sglang-router with `cache_aware`, which is told of each change at once."""
+
+    async def _start_front(self) -> None:
+        self._http = await self.enter_async_context(aiohttp.ClientSession())
+        self._known: set[str] = set()
+        while len(ready := await self._list_ready()) < self.replicas:  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+        first, *more = self._known = ready
+        peer = await peers.start(
+            ROUTER, peers.Place(self.folder, first, "", self.folder / MODEL, tuple(more), "cache_aware")
+        )
+        self.callback(peer.stop)
+        self.url = f"http://127.0.0.1:{peer.port}"
+        self.callback(asyncio.create_task(self._follow_engines()).cancel)
+
+    async def _list_ready(self) -> set[str]:
+        ready = set()
+        for url, _ in await self._list_engines():
+            with contextlib.suppress(aiohttp.ClientError):
+                async with self._http.get(f"{url}/ready", raise_for_status=True):
+                    ready.add(url)
+        return ready
+
+    async def _follow_engines(self) -> None:
+        while True:
+            await asyncio.sleep(0.2)
+            ready = await self._list_ready()
+            for url in ready - self._known:
+                (await self._http.post(f"{self.url}/workers", json={"url": url})).close()
+            for worker in await self._list_workers() if self._known - ready else ():
+                if worker["url"] not in ready:
+                    (await self._http.delete(f"{self.url}/workers/{worker['id']}")).close()
+            self._known = ready
+
+    async def _list_workers(self) -> list[dict[str, Any]]:
+        async with self._http.get(f"{self.url}/workers") as response:
+            workers: list[dict[str, Any]] = (await response.json())["workers"]
+            return workers
+
+    async def count_ready(self, http: aiohttp.ClientSession) -> int:
+        return sum(worker["is_healthy"] for worker in await self._list_workers())
+
+
+@dataclass
+class Marks:
+    """When all replicas were ready again, in seconds from the event, and the first one's share two minutes later."""
+
+    back: float = 0.0
+    share: float = 0.0
+
+
+async def _wait_until_back(fleet: Fleet, marks: Marks, change: Awaitable[object]) -> None:
+    began = time.monotonic()
+    changing = asyncio.ensure_future(change)
+    async with aiohttp.ClientSession() as http:
+        for is_whole in (False, True):
+            while (await fleet.count_ready(http) == fleet.replicas) != is_whole:  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+    marks.back = time.monotonic() - began
+    await changing
+
+
+async def _restart(marks: Marks, fleet: Fleet) -> None:
+    await _wait_until_back(fleet, marks, fleet.restart_engine(0))
+    await asyncio.sleep(110)
+    samples = []
+    async with aiohttp.ClientSession() as http:
+        for _ in range(20):
+            await asyncio.sleep(0.5)
+            samples.append(await fleet.count_requests(http))
+    marks.share = sum(counts[0] for counts in samples) / sum(map(statistics.fmean, samples))
+
+
+async def _kill(marks: Marks, fleet: Fleet) -> None:
+    await _wait_until_back(fleet, marks, fleet.kill_engine(0))
+
+
+async def _add_replicas(marks: Marks, fleet: Fleet) -> None:
+    async def add_later() -> None:
+        await asyncio.sleep(CROWDED_SECONDS)
+        await fleet.add_engines(2)
+
+    await _wait_until_back(fleet, marks, add_later())
+
+
+def _make_event(letter: str, marks: Marks) -> Scenario:
+    agents = Agents(48, tool_tokens=50, timeout=300)
+    cache_tokens = 1_000_000 if letter == "a" else SMALL_CACHE
+    faults: dict[str, Callable[[Marks, Fleet], Awaitable[None]]] = {"a": _restart, "b": _kill, "c": _add_replicas}
+    scenario = Scenario(
+        partial(faults[letter], marks),
+        replicas=3,
+        agents=agents,
+        engine_args=(*REFERENCE_COSTS, "--max-total-tokens", str(cache_tokens)),
+        load_seconds=100.0 if letter == "b" else SHORT_LOAD_SECONDS,
+        warm_up_seconds=WARM_UP_SECONDS,
+        seconds=185.0,
+    )
+    if letter == "c":
+        return replace(scenario, replicas=2, agents=replace(agents, count=36), late_agents=18, seconds=235.0)
+    return scenario
+
+
+async def _measure(letter: str, kind: type[Fleet], gateways: int, *, quick: bool) -> dict[str, Any]:
+    marks = Marks()
+    scenario = replace(_make_event(letter, marks), gateways=gateways)
+    if quick:
+        small = replace(scenario.agents, count=3, context_tokens=2000)
+        scenario = replace(scenario, agents=small, load_seconds=2, warm_up_seconds=10, seconds=10)
+    with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
+        outcome = await run_scenario(scenario, kind, Path(folder))
+    return _summarise(letter, outcome, marks)
+
+
+def _summarise(letter: str, outcome: Outcome, marks: Marks) -> dict[str, Any]:
+    steps = [step for step in outcome.steps if step.progress[-1] > outcome.began and step.output]
+    gaps = (
+        later - earlier for step in steps for earlier, later in pairwise(step.progress[1:]) if later > outcome.began
+    )
+    before = outcome.measure_rate(-WINDOW_SECONDS, 0)
+    minute_later = marks.back + 60
+    figures = {
+        "steps_per_s_before": before,
+        "steps_per_s_during": outcome.measure_rate(0, CROWDED_SECONDS if letter == "c" else marks.back),
+        "steps_per_s_after": outcome.measure_rate(minute_later - WINDOW_SECONDS / 2, minute_later + WINDOW_SECONDS / 2),
+        "longest_pause_s": max(gaps),
+        "longest_ttft_s": max(step.progress[1] - step.progress[0] for step in steps),
+        "failed": outcome.errors.total(),
+        "back_s": marks.back,
+        "share": marks.share,
+    }
+    return {name: round(figure, 2) for name, figure in figures.items()}
+
+
+def _judge(letter: str, figures: dict[str, Any]) -> list[dict[str, Any]]:
+    """A verdict is an upper limit, so a share that must be reached is judged by what is missing."""
+    during = figures["steps_per_s_during"] / figures["steps_per_s_before"]
+    after = figures["steps_per_s_after"] / figures["steps_per_s_before"]
+    limits = {
+        "a": [
+            ("longest pause, s", figures["longest_pause_s"], 1.0),
+            ("longest TTFT, s", figures["longest_ttft_s"], 2.0),
+            ("part of its share that the replica lacks after 2 min", 1 - figures["share"], 0.33),
+        ],
+        "b": [
+            ("share of steps lost while it is away", 1 - during, 0.5),
+            ("share of steps lost a minute after its return", 1 - after, 0.1),
+        ],
+        "c": [
+            ("share of steps lost at 120 %", 1 - during, 0.3),
+            ("steps missing from 2 x after the replicas are doubled", 2 - after, 0.55),
+        ],
+    }
+    rows = [*limits[letter], ("failed requests", figures["failed"], 0)]
+    return [verdict.judge(f"({letter}) {what}", [figure], bound) for what, figure, bound in rows]
+
+
+async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
+    options = dict(pairwise(args))
+    kinds: dict[str, type[Fleet]] = {"infctl": Infctl} | ({} if peers.absent(ROUTER) else {ROUTER: Router})
+    results = {}
+    verdicts = []
+    for letter in "b" if quick else options.get("--only", "abc"):
+        runs = (_measure(letter, kind, int(options.get("--gateways", 1)), quick=quick) for kind in kinds.values())
+        results[letter] = dict(zip(kinds, await asyncio.gather(*runs), strict=True))
+        verdicts += _judge(letter, results[letter]["infctl"])
+    report = make_report(results, list(kinds))
+    report["versions"][ROUTER] = peers.version(ROUTER) if ROUTER in kinds else f"absent: {peers.absent(ROUTER)}"
+    return report | {"verdicts": verdicts}
+
+
+def table(report: dict[str, Any]) -> str:
+    columns = "{:4} {:14} {:>15} {:>7} {:>7} {:>8} {:>8} {:>7} {:>9} {:>6}"
+    lines = [
+        columns.format("", "", "steps/s before", "during", "after", "pause s", "TTFT s", "failed", "back at s", "share")
+    ]
+    for letter, rows in report["results"].items():
+        lines += [columns.format(f"({letter})", name, *figures.values()) for name, figures in rows.items()]
+    return "\n".join([*lines, "", *verdict.lines(report)])
