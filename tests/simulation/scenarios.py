@@ -9,7 +9,7 @@ import aiohttp
 from infctl_daemon.engine.sim.model import SPECIALS
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import Fleet
-from tests.simulation.scenario import Scenario
+from tests.simulation.scenario import REFERENCE_COSTS, Scenario
 from tests.soak.workload import POISON_BYTE
 
 POISON = len(SPECIALS) + POISON_BYTE
@@ -53,12 +53,24 @@ SCENARIOS = {
     "wrong-clocks": Scenario(_kill_with_wrong_clocks, can_be_real=False),
     "two-kills": Scenario(_kill_two, replicas=3, agents=LONG_ANSWERS),
     "poison": Scenario(_send_poison_once, engine_args=("--sim-poison-token", str(POISON))),
-    "restart": Scenario(lambda fleet: fleet.restart_engine(0), agents=Agents(16), warm_up_seconds=25),
+    "restart": Scenario(lambda fleet: fleet.restart_engine(0), agents=Agents(16), warm_up_seconds=35),
+    "too-many-agents": Scenario(
+        lambda fleet: asyncio.sleep(0),
+        replicas=1,
+        agents=Agents(8, output_tokens=30),
+        late_agents=5,
+        engine_args=(*REFERENCE_COSTS, "--max-total-tokens", "120000"),
+        cache_tokens=120_000,
+        load_seconds=5,
+        warm_up_seconds=25,
+        seconds=130,
+    ),
     # The contexts fill 70 % of the host tiers, which have twice the room of the GPUs.
     "full-caches": Scenario(
         lambda fleet: fleet.kill_engine(0),
         agents=Agents(16),
         engine_args=("--max-total-tokens", "70000", "--enable-hierarchical-cache"),
+        cache_tokens=140_000,
         warm_up_seconds=25,
         seconds=100,
     ),

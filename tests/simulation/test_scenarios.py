@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.simulation.agents import Agents
 from tests.simulation.fleets import Control, Infctl
 from tests.simulation.scenario import find_differences, have_same_answers, run_scenario, simulate_scenario
 from tests.simulation.scenarios import SCENARIOS
@@ -12,6 +13,7 @@ from tests.simulation.scenarios import SCENARIOS
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(1200)]
 
 NOISE = 0.9  # of the control's requests; the end of a run cuts off up to one step of each agent
+MAX_HARM = 0.03  # of the throughput
 
 
 def compare(name, folder):
@@ -53,9 +55,44 @@ def test_clients_of_a_killed_gateway_come_back(tmp_path):
     assert infctl.completed >= NOISE * control.completed > 0
 
 
-@fails("conversations are not handed over, so their next steps arrive cold")
 def test_restart_stalls_nobody(tmp_path):
-    assert simulate_scenario(SCENARIOS["restart"], Infctl, tmp_path).longest_pause <= 2
+    outcome = simulate_scenario(SCENARIOS["restart"], Infctl, tmp_path)
+    assert outcome.longest_pause <= 2
+    assert min(step.cached_share for step in outcome.later_steps) >= 0.9
+
+
+@pytest.mark.long
+def test_turns_get_twice_as_much_done_as_thrashing(tmp_path):
+    infctl, control = compare("too-many-agents", tmp_path)
+    assert (infctl.problems, infctl.errors) == ([], {})
+    assert have_same_answers(infctl, control)
+    assert infctl.completed >= 2 * control.completed > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("count", "context_tokens", "output_tokens", "tool_seconds"),
+    [
+        (4, 40_000, 20, 0.2),
+        (5, 30_000, 200, 10.0),
+        (12, 12_000, 20, 5.0),
+        (12, 12_000, 20, 20.0),
+        (12, 12_000, 20, 60.0),
+        (20, 12_000, 60, 10.0),
+        (40, 12_000, 20, 2.0),
+        (60, 2_500, 20, 2.0),
+        (60, 2_500, 20, 15.0),
+    ],
+)
+def test_no_size_or_tool_time_does_worse_than_the_control(tmp_path, count, context_tokens, output_tokens, tool_seconds):
+    """The contexts need from 120 to 400 % of the cache."""
+    agents = Agents(count, context_tokens, output_tokens=output_tokens, tool_seconds=tool_seconds, timeout=600)
+    scenario = replace(SCENARIOS["too-many-agents"], agents=agents, late_agents=0, seconds=240)
+    infctl, control = (simulate_scenario(scenario, kind, tmp_path) for kind in (Infctl, Control))
+    rates = [outcome.measure_rate(0, scenario.seconds) for outcome in (infctl, control)]
+    print(f"{agents}: {rates[0]:.3f} steps a second, the control {rates[1]:.3f}; infctl: {infctl}")
+    assert not infctl.errors
+    assert rates[0] >= (1 - MAX_HARM) * rates[1] > 0
 
 
 @pytest.mark.long

@@ -6,8 +6,11 @@ wrong answer (R9). Times are monotonic seconds.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import cached_property
+from operator import itemgetter
 from statistics import median_low
 
 from infctl.domain.routing.prefix import BLOCK
@@ -19,6 +22,7 @@ MAX_PAUSES = 4  # their median ignores one break for a person, and follows a cha
 MAX_PAUSE_SECONDS = 40.0  # with longer ones, a prefill at each step costs less than memory that stands idle
 PAUSES_UNTIL_END = 3.0  # an absence of so many usual pauses, and of
 END_SECONDS = 5.0  # so many seconds more, is taken for the end. A client retries sooner.
+MAX_RETRY_SECONDS = 30.0  # after which a prompt that was waiting comes as a new one; clients back off for less
 MAX_STEP_SECONDS = 60.0  # without a report; the gateway that ran the step may be dead
 
 Place = tuple[str, int]  # a launch, and the number of one of its caches
@@ -58,6 +62,10 @@ class Conversation:
         """Whether it has come back before, and soon."""
         return bool(self.pauses) and self.pause <= MAX_PAUSE_SECONDS
 
+    @property
+    def shared_blocks(self) -> int:
+        return self.forks[-1][1] // BLOCK if self.forks else 0
+
     def is_live(self, now: float) -> bool:
         absence = now - self.seen_at
         if self.is_open:
@@ -70,11 +78,16 @@ class Conversation:
     def begin_step(self, tip: int, tokens: int, now: float) -> Conversation:
         """A retry of a step that was waiting keeps its turn. A conversation that was taken for ended begins one."""
         pauses = self.pauses
+        waiting_since = self.waiting_since if now - self.seen_at < MAX_RETRY_SECONDS else None
         if self.waiting_since is None:
             pause = 0.0 if self.is_open else now - self.seen_at  # a peer has not reported the end yet
             pauses = (*pauses, round(pause, 1))[-MAX_PAUSES:]
         placed_at = self.placed_at if self.is_live(now) else now
-        return replace(self, tip=tip, tokens=tokens, seen_at=now, is_open=True, pauses=pauses, placed_at=placed_at)
+        step = replace(self, tip=tip, tokens=tokens, seen_at=now, is_open=True, pauses=pauses)
+        return replace(step, placed_at=placed_at, waiting_since=waiting_since)
+
+    def add_fork(self, fork: Fork) -> Conversation:
+        return replace(self, forks=tuple(sorted({*self.forks, fork}, key=itemgetter(1))[-MAX_FORKS:]))
 
     def place_at(self, home: Place, now: float) -> Conversation:
         if home == self.home and self.waiting_since is None:
@@ -97,6 +110,14 @@ class Conversation:
             placed_at=round(self.placed_at + seconds, 2),
             target_until=round(self.target_until + seconds, 2),
         )
+
+
+def count_shared(blocks: Sequence[int], others: Sequence[int], known: int) -> int:
+    """Count the leading blocks that two prompts share; 0 if they are no more than the `known` ones."""
+    most = min(len(blocks), len(others))
+    if known >= most or blocks[known] != others[known]:
+        return 0
+    return bisect_left(range(most), True, known, key=lambda index: blocks[index] != others[index])
 
 
 class Residents:
@@ -124,6 +145,14 @@ class Residents:
         counted_forks = dict(counted.forks) if counted else {}
         shared = (end for block, end in conversation.forks if self._holders[block] > (block in counted_forks))
         return conversation.tokens - max(shared, default=0)
+
+    @cached_property
+    def tokens_by_class(self) -> Counter[int]:
+        """The tokens that the returning conversations of each class have to themselves."""
+        tokens: Counter[int] = Counter()
+        for conversation in self.returning:
+            tokens[conversation.priority] += self.count_own(conversation)
+        return tokens
 
     def count_with(self, conversation: Conversation) -> int:
         return self.tokens if conversation.id in self.by_id else self.tokens + self.count_own(conversation)

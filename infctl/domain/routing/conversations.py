@@ -21,6 +21,9 @@ MIN_TOKENS = 512  # a shorter prompt is not followed: even a CPU prefills it wit
 ENTER_SHARE = 0.91
 STAY_SHARE = 0.96
 COLD_SHARE = 0.25  # of a context; a step that adds this much displaces others like one that has lost its cache
+# A step waits so many times as long as its turn will cost the others together. Turns then take a tenth of an engine's
+# time at 120 % of its cache, whatever the sizes.
+WAIT_PER_COST = 4.0
 SLICING_FACTOR = 2.0  # on the time of a prefill, for the decode steps and short prompts between its slices
 MIN_STAY_SECONDS = 20.0  # before a move for balance; most conversations that end soon have ended by then
 MAX_PAYBACK_SECONDS = 120.0  # the load of a pool is not known further ahead
@@ -58,31 +61,36 @@ def must_wait(conversation: Conversation, uncached: int, cache: Cache, now: floa
 
     A cache evicts what was used longest ago, which among agents is what is needed next. So if live contexts do not
     fit, all of them miss, unless some stay away. A warm one stays away too if it is among those that have had room for
-    the longest. That is how a context that has waited gets its turn.
+    the longest. That is how a context that has waited, or one of a higher class, gets its turn.
     """
-    own_tokens = cache.residents.count_own(conversation)
+    residents = cache.residents
+    own_tokens = residents.count_own(conversation)
     if _has_room(conversation, cache) or not is_costly(own_tokens, cache.rate):
         return False
-    if _has_time_to_spare(conversation, own_tokens / cache.rate, cache, now):
+    by_class = residents.tokens_by_class
+    if _has_room(conversation, cache, sum(by_class[rank] for rank in by_class if rank > conversation.priority)):
         return False
-    if conversation.waiting_since is not None or uncached > COLD_SHARE * own_tokens:
-        return True
-    return _has_had_its_turn(conversation, cache.residents)
+    others = sum(other.id != conversation.id for other in residents.returning)
+    if not others:
+        return False  # the engine itself keeps running requests from displacing each other
+    displaced_seconds = min(own_tokens, by_class.total()) / cache.rate
+    if _has_time_to_spare(displaced_seconds, cache, now):
+        return False
+    if conversation.waiting_since is not None:
+        return now - conversation.waiting_since < WAIT_PER_COST * displaced_seconds * others
+    return uncached > COLD_SHARE * own_tokens or _has_had_its_turn(conversation, residents)
 
 
-def _has_room(conversation: Conversation, cache: Cache) -> bool:
+def _has_room(conversation: Conversation, cache: Cache, freed_tokens: int = 0) -> bool:
     share = STAY_SHARE if conversation.id in cache.residents.by_id else ENTER_SHARE
-    return not cache.capacity or cache.residents.count_with(conversation) <= share * cache.capacity
+    return not cache.capacity or cache.residents.count_with(conversation) - freed_tokens <= share * cache.capacity
 
 
-def _has_time_to_spare(conversation: Conversation, prefill_seconds: float, cache: Cache, now: float) -> bool:
+def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool:
     """A miss gains the time for which the context that it displaces would have stood idle."""
-    residents = cache.residents
-    if all(other.id == conversation.id for other in residents.returning):
-        return True  # the engine itself keeps running requests from displacing each other
-    if not residents.paused:
+    if not cache.residents.paused:
         return False
-    displaced = min(residents.paused, key=attrgetter("seen_at"))
+    displaced = min(cache.residents.paused, key=attrgetter("seen_at"))
     return _estimate_cost(prefill_seconds, cache) < max(displaced.pause, now - displaced.seen_at)
 
 

@@ -9,10 +9,16 @@ import pytest
 
 from infctl.domain.operations.planner.spec import RolloutPolicy
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.clients.conversations import conversing, new_context
+from tests.support.clients.conversations import (
+    complete,
+    conversing,
+    count_cached,
+    in_background,
+    new_context,
+)
 from tests.support.clients.stream_client import Seen, body, until, watch
-from tests.support.clusters.conversations import CONTEXT, COSTS, NO_KV_EVENTS, slow_prefill
-from tests.support.clusters.moves import flowing
+from tests.support.clusters.conversations import CONTEXT, COSTS, NO_KV_EVENTS, RATIO, SMALL_CACHE, slow_prefill
+from tests.support.clusters.moves import STOPPED, flowing, moving
 from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
@@ -185,12 +191,38 @@ async def test_a_stalled_group_gets_no_more_steps_while_it_drains(tmp_path):
         draining = asyncio.create_task(cluster.cli("drain", "group/tiny-0", "--yes"))
         await asyncio.sleep(2)
         (await cluster.rank("tiny-0", 0)).suspend()
-        await asyncio.sleep(6)
+        await asyncio.sleep(4)
         began = time.monotonic()
         await agents.wait_for_steps(1)
         records = [await cluster.stream(step.seen.stream) for step in agents.list_later_steps(began)]
         assert {(record.routing.group, record.attempt) for record in records if record} == {("tiny-1", 1)}
         await draining
+
+
+@simulated
+async def test_a_short_stall_ends_no_hand_over_and_sends_no_step_off_cold(tmp_path):
+    """On a CPU, every long prefill step is such a stall."""
+    async with moving(tmp_path) as moves, conversing(moves.cluster.url) as agents:
+
+        async def stall(group):
+            await moves.inject(group, "slow", factor=STOPPED)
+            await asyncio.sleep(3.5)
+            await moves.inject(group, "clear")
+
+        agents.add(6, 24_000)
+        await agents.wait_for_steps(2)
+        began = time.monotonic()
+        for _ in range(3):
+            await stall("a")
+            await asyncio.sleep(4)
+        assert "worker.suspected" in moves.cluster.log("gateway")
+        draining = asyncio.create_task(run(moves.cluster, "drain", "group/a"))
+        for group in "aba":
+            await asyncio.sleep(3)
+            await stall(group)
+        await draining
+        await agents.wait_for_steps(1)
+        assert min(step.cached_share for step in agents.list_later_steps(began)) >= 0.9
 
 
 async def ask(http, api, messages):
@@ -238,3 +270,69 @@ async def test_chats_on_every_api_are_handed_over_by_a_gateway_with_workers(tmp_
         for task in chats:
             task.cancel()
     assert all(min(of_api[1:]) >= 0.9 for of_api in shares.values()), shares
+
+
+@simulated
+async def test_salted_conversations_stay_apart_and_warm_through_a_drain(tmp_path):
+    """The clients do not stream."""
+    prompt = new_context(CONTEXT)
+    shares = {salt: [] for salt in "abcd"}
+
+    async def agent(url, salt):
+        context = prompt
+        while True:
+            shares[salt].append(count_cached(await complete(url, body(context, 16, cache_salt=salt))) / len(context))
+            context = context + [150] * 20
+            await asyncio.sleep(1)
+
+    async with (
+        slow_prefill(tmp_path, 2, SMALL_CACHE) as cluster,
+        in_background(*(agent(cluster.url, salt) for salt in shares)),
+    ):
+        await asyncio.sleep(15)
+        ratio = (await scrape(cluster.admin))[RATIO]
+        assert (await cluster.cli("drain", "group/tiny-0", "--yes"))[0] == 0
+        await asyncio.sleep(8)
+        moved = (await scrape(cluster.admin)).get(("infctl_gateway_conversation_moves_total", "drain", "moved"))
+    assert 0.37 < ratio < 0.43 and moved
+    assert all(steps[0] == 0 and min(steps[1:]) > 0.9 for steps in shares.values())
+
+
+@simulated
+async def test_slices_are_not_reported_as_cached(tmp_path):
+    bystander = Seen()
+    async with slow_prefill(tmp_path, 1) as cluster, in_background(watch(cluster.url, body(tokens=5000), bystander)):
+        await flowing(bystander)
+        known = new_context(2048)
+        await watch(cluster.url, body(known, 2))
+        await asyncio.sleep(2)
+        cached = {
+            "cold": count_cached(await complete(cluster.url, body(new_context(6000), 4))),
+            "partly": count_cached(await complete(cluster.url, body(known + new_context(6000), 4))),
+            "cold, n=3": count_cached(await complete(cluster.url, body(new_context(6000), 4, n=3))),
+            "two prompts": count_cached(await complete(cluster.url, body([new_context(4000), new_context(4000)], 4))),
+        }
+        assert cached == {"cold": 0, "partly": 2048, "cold, n=3": 0, "two prompts": 0}
+
+
+@simulated
+async def test_choices_of_a_step_are_warm_during_a_drain(tmp_path):
+    """Each step asks for two choices, and the agent goes on with the first."""
+    seconds = []
+
+    async def agent(url):
+        context = new_context(12_000)
+        while True:
+            began = time.monotonic()
+            await complete(url, body(context, 8, n=2))
+            seconds.append((began, time.monotonic() - began))
+            context = context + new_context(80)
+            await asyncio.sleep(1)
+
+    async with slow_prefill(tmp_path, 2) as cluster, in_background(*(agent(cluster.url) for _ in range(4))):
+        await asyncio.sleep(45)
+        began = time.monotonic()
+        assert (await cluster.cli("drain", "group/tiny-0", "--yes"))[0] == 0
+        await asyncio.sleep(25)
+    before = max(took for at, took in seconds if began - 10 < at < began - 3)
+    assert max(took for at, took in seconds if at >= began) < before + 4

@@ -10,15 +10,23 @@ import pytest
 
 from infctl.domain.operations.planner.spec import Autoscale, Placement
 from infctl.store.records.cluster import RoleSpec
-from tests.support.clients.conversations import conversing, new_context
+from tests.support.clients.conversations import (
+    conversing,
+    in_background,
+    new_context,
+    time_first_token,
+)
 from tests.support.clients.stream_client import body, until, watch
-from tests.support.clusters.conversations import CONTEXT, NO_KV_EVENTS, slow_prefill
+from tests.support.clusters.conversations import CONTEXT, COSTS, NO_KV_EVENTS, RATIO, SMALL_CACHE, slow_prefill
+from tests.support.clusters.templated import templated
 from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(600)]
 CACHE = "--max-total-tokens=32000"  # for nine contexts, and their growth
 HOST_TIER = ("--max-total-tokens=16000", "--enable-hierarchical-cache")
 MAX_WAIT = 30.0
+WAITING = ("infctl_gateway_cache_waiting_streams",)
+INTERACTIVE = {"x-infctl-priority": "interactive"}
 
 
 async def read_json(cluster, *arguments):
@@ -94,13 +102,13 @@ async def test_operators_see_the_turns_and_can_end_them(tmp_path):
 
 async def test_a_higher_class_gets_the_next_turn_and_a_retry_keeps_its_place(tmp_path):
     async with slow_prefill(tmp_path, 1, CACHE, cache_wait=40.0) as cluster, conversing(cluster.url) as agents:
-        agents.add(8, CONTEXT)
+        agents.add(8, CONTEXT, headers=INTERACTIVE)
         async with conversing(cluster.url) as leaving:
-            leaving.add(1, CONTEXT)
+            leaving.add(1, CONTEXT, headers=INTERACTIVE)
             await asyncio.gather(agents.wait_for_steps(2), leaving.wait_for_steps(2))
             agents.add(1, CONTEXT, headers={"x-infctl-priority": "batch"})
             await asyncio.sleep(1)
-            agents.add(1, CONTEXT, headers={"x-infctl-priority": "interactive"})
+            agents.add(1, CONTEXT, headers=INTERACTIVE)
             await asyncio.sleep(3)
             batch, interactive = agents.list_waiting(2)
         await until(lambda: interactive.seen.done, 20, "it has the room of the one that left", exactly=True)
@@ -145,3 +153,72 @@ async def test_the_autoscaler_counts_contexts_between_two_steps(tmp_path):
             agents.add(7, CONTEXT)
             await asyncio.sleep(80)
         assert len(await cluster.groups()) == 3
+
+
+async def test_cancelled_requests_leave_nothing_behind(tmp_path):
+    async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster, conversing(cluster.url) as agents:
+        agents.add(3, CONTEXT)
+        await agents.wait_for_steps(2)
+        for seconds in (0.3, 0.8, 4.0):  # in slices, held or decoding
+            async with in_background(*(watch(cluster.url, body(new_context(CONTEXT), 500)) for _ in range(5))):
+                await asyncio.sleep(seconds)
+                held = (await scrape(cluster.admin))[WAITING]
+        await asyncio.sleep(8)
+        samples = await scrape(cluster.admin)
+        ttft, _ = await time_first_token(cluster.url, body(new_context(CONTEXT), 2))
+        assert held and not samples[WAITING] and samples[RATIO] < 0.65 and ttft < 5
+
+
+async def test_long_prompts_of_a_burst_do_not_starve(tmp_path):
+    async with slow_prefill(tmp_path, 1, SMALL_CACHE, cache_wait=40.0) as cluster, conversing(cluster.url) as agents:
+        agents.add(4, CONTEXT)
+        await agents.wait_for_steps(2)
+        for tokens in (8000, 1400, 7000, 1400, 3500, 1400, 5000, 1400):
+            agents.add(1, tokens)
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(60)
+        assert not agents.list_waiting(40)
+        assert max(step.ttft for step in agents.steps) <= 40
+
+
+async def test_the_wait_is_bounded_when_the_replica_with_room_has_no_slot(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster, conversing(cluster.url) as agents:
+        await cluster.apply_pool(2, cluster.template(*COSTS, SMALL_CACHE, max_running=6), cache_wait=15.0)
+        await cluster.settled()
+        agents.add(4, CONTEXT, headers={"x-infctl-group": "tiny-0"})
+        await agents.wait_for_steps(2)
+        async with in_background(*(watch(cluster.url, body(new_context(20), 400), group="tiny-1") for _ in range(6))):
+            await asyncio.sleep(3)
+            ttft, _ = await time_first_token(cluster.url, body(new_context(CONTEXT), 2))
+            assert ttft <= 15
+
+
+async def test_a_long_prompt_is_not_held_for_one_small_agent(tmp_path):
+    async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster, conversing(cluster.url) as agents:
+        agents.add(1, 1500)
+        await agents.wait_for_steps(3)
+        ttft, _ = await time_first_token(cluster.url, body(new_context(13_300), 2))
+        assert ttft < 20, "both fit in the cache, and the agent's whole context takes 0.8 s"
+
+
+async def test_batch_agents_give_way_to_an_interactive_request(tmp_path):
+    async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster, conversing(cluster.url, tokens=4) as agents:
+        agents.add(4, CONTEXT, headers={"x-infctl-priority": "batch"})
+        await agents.wait_for_steps(2)
+        ttft, _ = await time_first_token(cluster.url, body(new_context(CONTEXT), 2), headers=INTERACTIVE)
+        assert ttft < 15
+
+
+async def test_an_abandoned_wait_is_forgotten(tmp_path):
+    async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster:
+        request = body(new_context(CONTEXT), 2)
+        async with conversing(cluster.url) as agents:
+            agents.add(4, CONTEXT)
+            await agents.wait_for_steps(2)
+            with pytest.raises(TimeoutError):
+                await watch(cluster.url, request, timeout=3)
+        await asyncio.sleep(150)
+        ttft, seen = await time_first_token(cluster.url, request)
+        await asyncio.sleep(3)
+        waited = (await cluster.stream(seen.stream)).routing.turn_seconds
+        assert waited <= ttft

@@ -82,8 +82,15 @@ def home(tmp_path_factory):
         yield home
 
 
-async def test_every_step_is_warm_through_a_restart(home):
+@pytest.fixture
+async def chats(home):
     chats = Chats(home)
+    async with chats.client:
+        yield chats
+        await chats.end()
+
+
+async def test_every_step_is_warm_through_a_restart(home, chats):
     chats.grow_to(4)
     await chats.wait_for_steps(2)
     await asyncio.to_thread(home.infctl, "restart", "group/smollm2-0", "--yes")
@@ -94,8 +101,7 @@ async def test_every_step_is_warm_through_a_restart(home):
     await chats.check_answers(steps[::5])
 
 
-async def test_most_steps_are_warm_with_contexts_beyond_the_caches(home):
-    chats = Chats(home)
+async def test_most_steps_are_warm_with_contexts_beyond_the_caches(home, chats):
     chats.grow_to(17)
     await chats.wait_for_steps(2)
     (pool,) = json.loads(await asyncio.to_thread(home.infctl, "top", "pools", "-o", "json"))["items"]

@@ -7,6 +7,8 @@ import random
 import time
 from dataclasses import dataclass, field
 
+import aiohttp
+
 from tests.support.clients.stream_client import Seen, body, until, watch
 
 _WORDS = range(100, 400)
@@ -95,3 +97,33 @@ async def conversing(*urls, **options):
     finally:
         await agents.stop()
     assert [(step.seen.error, step.seen.broken) for step in agents.steps if step.seen.error or step.seen.broken] == []
+
+
+async def time_first_token(url, request, **options):
+    began = time.monotonic()
+    seen = await watch(url, request, timeout=600, **options)
+    assert seen.error is None
+    return round(seen.times[0] - began, 1), seen
+
+
+async def complete(url, request):
+    request = {name: value for name, value in request.items() if name != "stream_options"} | {"stream": False}
+    async with aiohttp.ClientSession() as http, http.post(f"{url}/v1/completions", json=request) as answer:
+        assert answer.status == 200, await answer.text()
+        return await answer.json()
+
+
+def count_cached(reply):
+    return (reply["usage"].get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+
+
+@contextlib.asynccontextmanager
+async def in_background(*coroutines):
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    assert [outcome for outcome in outcomes if isinstance(outcome, Exception)] == []

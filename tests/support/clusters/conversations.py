@@ -10,6 +10,8 @@ CONTEXT = 3000  # tokens, which take 1.5 s
 COSTS = ("--sim-prefill-rate=2000", "--chunked-prefill-size=512", "--sim-first-token-seconds=0")
 COSTS += ("--sim-decode-seconds=0.06", "--sim-decode-seconds-each=0.02")
 NO_KV_EVENTS = ("--kv-events-config", '{"publisher":"null"}')
+SMALL_CACHE = "--max-total-tokens=16000"  # for four contexts
+RATIO = ("infctl_gateway_pool_live_context_ratio", "tiny")
 
 
 @contextlib.asynccontextmanager

@@ -238,6 +238,11 @@ class RoutingTable:
     def health_of(self, launch: str) -> LaunchHealth:
         return self._health.get(launch, HEALTHY)
 
+    def may_be_busy(self, launch: str) -> bool:
+        """Return whether we or its daemon see the launch stall. One long prefill step looks like that too."""
+        record = self._launches.get(launch)
+        return self.health_of(launch).is_stalled or (record is not None and record.state == EndpointState.SUSPECT)
+
     def health(self) -> dict[str, LaunchHealth]:
         """Return the records of the launches that have an endpoint. A launch without a record is healthy."""
         return {launch: self._health[launch] for launch in self._launches if launch in self._health}

@@ -90,7 +90,9 @@ class ConversationMoves(StreamObserver):
         if conversation.is_moving(now) or source.endpoint.pool in self.table.trials:
             return
         same_variant = [
-            endpoint for endpoint in self._list_targets(source) if endpoint.variant == source.endpoint.variant
+            endpoint
+            for endpoint in self._list_targets(source)
+            if endpoint.variant == source.endpoint.variant and endpoint.state is EndpointState.READY
         ]
         others = [cache for cache in self._describe(same_variant, conversation) if cache.place != source.place]
         target = choose_target(conversation, others)
@@ -129,7 +131,8 @@ class ConversationMoves(StreamObserver):
             return
         if launch not in self.conversations.leaving:
             return
-        may_go_on = record.conversation_seconds and self.context.now() < departure.until and self._is_healthy(launch)
+        has_time = record.conversation_seconds and self.context.now() < departure.until
+        may_go_on = has_time and not record.rank_stopped and self._is_healthy(launch)
         replicas = self.table.prefixes[launch] if may_go_on else ()
         had_some = departure.left > 0
         departure.left = sum(self._hand_over(departure, replica) for replica in replicas)
@@ -160,9 +163,10 @@ class ConversationMoves(StreamObserver):
 
     # copies
     def _is_healthy(self, launch: str) -> bool:
+        """A stall may be one long step. If it lasts, the conversations leave by themselves."""
         health = self.table.health_of(launch)
         now = self.context.now()
-        is_avoided = health.quarantine or health.is_unreachable or not health.breaker.allows(now)
+        is_avoided = health.is_unreachable or not health.breaker.allows(now)
         return health.is_available(now) and not is_avoided and launch not in self.table.speeds.stragglers()
 
     def _list_targets(self, source: Replica) -> list[Endpoint]:
@@ -172,7 +176,8 @@ class ConversationMoves(StreamObserver):
             endpoint
             for endpoint in self.table.endpoints()
             if (endpoint.model, endpoint.tokenizer_digest) == (origin.model, origin.tokenizer_digest)
-            if endpoint.state is EndpointState.READY and endpoint.role is Role.UNIFIED and not endpoint.standby
+            if endpoint.role is Role.UNIFIED and not endpoint.standby
+            if self.conversations.is_ready_or_stalled(endpoint.launch)
             if endpoint.adapters >= origin.adapters and endpoint.launch not in self._failed_at
             if (record := self.table.record(endpoint.launch)) and record.prefix_cache and not record.kv_identity
         ]

@@ -15,13 +15,14 @@ from operator import attrgetter
 
 import msgspec
 
+from infctl.domain.model import EndpointState
 from infctl.domain.routing.conversation_table import (
-    MAX_FORKS,
     MAX_STEP_SECONDS,
     Conversation,
     ConversationTable,
     Place,
     Residents,
+    count_shared,
 )
 from infctl.domain.routing.conversations import Cache, is_costly
 from infctl.domain.routing.prefix import BLOCK, namespace
@@ -36,6 +37,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.request import cache_salt
 
 MAX_REPORTED = 256  # in one record, the longest first; about 40 kB
+MAX_COMPARED = 32  # prompts; a prefix that is shared by few of them matters little, and once found it stays known
 RESIDENTS_TTL_SECONDS = 0.5  # conversations also end by time alone
 
 
@@ -54,6 +56,7 @@ class Conversations(StreamObserver):
     leaving: set[str] = field(default_factory=set)
     _ids: dict[Stream, int] = field(default_factory=dict)
     _open_ids: set[int] = field(default_factory=set)
+    _recent: dict[int, tuple[int, Sequence[int]]] = field(default_factory=dict)  # by id: a namespace and its blocks
     _unreported: dict[int, None] = field(default_factory=dict)
     _residents: dict[Place, Residents] = field(default_factory=dict)
     _residents_at: float = 0.0
@@ -66,7 +69,7 @@ class Conversations(StreamObserver):
         return self.known.get(self._ids[stream]) if stream in self._ids else None
 
     def follow(self, stream: Stream, blocks: Sequence[int]) -> Conversation | None:
-        """Return the conversation of a prompt with these `blocks`. A draft, which has no id, changes nothing."""
+        """Return the conversation of a prompt with these `blocks`. A draft, which has no id, is not recorded."""
         if stream in self._ids or stream.ended.is_set():  # a copy outlasts its stream
             return self.of(stream)
         now = self.context.now()
@@ -74,15 +77,20 @@ class Conversations(StreamObserver):
         tip = blocks[-2] ^ space  # a chat template may write the end of a prompt differently in the next step
         earlier = self.known.find(blocks, space)
         if earlier is None or earlier.id in self._open_ids:
-            # A client's retry may arrive before we have closed its first try, and must keep its turn.
-            since = earlier.waiting_since if earlier and earlier.tip == tip else None
-            conversation = Conversation(random.getrandbits(48), tip, stream.job.prompt_tokens, now, waiting_since=since)
+            conversation = Conversation(random.getrandbits(48), tip, stream.job.prompt_tokens, now)
+            if earlier is not None and earlier.tip == tip:
+                # A retry may arrive before its first try is closed. A step's other choices may follow it into a drain.
+                home = earlier.home if earlier.home and earlier.home[0] in self.leaving else None
+                conversation = replace(conversation, waiting_since=earlier.waiting_since, home=home)
         else:
             self._add_to_index(earlier, stream.job, blocks)
             conversation = earlier.begin_step(tip, stream.job.prompt_tokens, now)
-        forks = self.known.find_forks(blocks, space)
-        conversation = replace(conversation, forks=forks, priority=stream.caller.tenant.priority)
+        conversation = replace(self._add_forks(conversation, blocks, space), priority=stream.caller.tenant.priority)
         if stream.id:
+            self._recent.pop(conversation.id, None)
+            self._recent[conversation.id] = space, blocks
+            if len(self._recent) > MAX_COMPARED:
+                del self._recent[next(iter(self._recent))]
             self._ids[stream] = conversation.id
             self._open_ids.add(conversation.id)
             self.update(conversation)
@@ -98,20 +106,21 @@ class Conversations(StreamObserver):
             tip_index = blocks.index(earlier.tip ^ _make_space(job))
             home.cache.add(blocks[: tip_index + 1], find_namespace(job, home.salt), now)
 
-    def with_fork(self, conversation: Conversation, job: GenerationJob, cached: int) -> Conversation:
-        """What is `cached` at its first step, a conversation shares with another."""
-        blocks = job.blocks or ()
-        count = min(cached // BLOCK, len(blocks))
-        if conversation.pauses or not count or any(end >= count * BLOCK for _, end in conversation.forks):
-            return conversation
-        fork = blocks[count - 1] ^ _make_space(job), count * BLOCK
-        return replace(conversation, forks=(*conversation.forks, fork)[-MAX_FORKS:])
+    def _add_forks(self, conversation: Conversation, blocks: Sequence[int], space: int) -> Conversation:
+        """Add the known forks, and those at which the prompt leaves a recent one. That conversation gets them too."""
+        conversation = replace(conversation, forks=self.known.find_forks(blocks, space))
+        for other_id, (other_space, other_blocks) in self._recent.items():
+            other = self.known.get(other_id) if other_space == space and other_id != conversation.id else None
+            if other is not None and (count := count_shared(blocks, other_blocks, conversation.shared_blocks)):
+                fork = blocks[count - 1] ^ space, count * BLOCK
+                conversation = conversation.add_fork(fork)
+                self.update(other.add_fork(fork))
+        return conversation
 
-    def place(self, stream: Stream, replica: Replica | None, cached: int) -> None:
-        """Record that the stream's context goes to this cache, which has so many of its tokens. None: to no home."""
+    def place(self, stream: Stream, replica: Replica | None) -> None:
+        """Record that the stream's context goes to this cache. None: to one that is nobody's home."""
         self._end_wait(stream)
         if replica is not None and (conversation := self.of(stream)) is not None:
-            conversation = self.with_fork(conversation, stream.job, cached)
             self.update(conversation.place_at(replica.place, self.context.now()))
 
     def hold(self, stream: Stream, replica: Replica) -> bool:
@@ -151,6 +160,11 @@ class Conversations(StreamObserver):
         launch, number = place or ("", 0)
         replicas = self.table.prefixes.get(launch, ())
         return replicas[number] if 0 <= number < len(replicas) else None
+
+    def is_ready_or_stalled(self, launch: str) -> bool:
+        """A stall may be short, and is no reason to give up a cache."""
+        state = self.table.candidates().states.get(launch)
+        return state is EndpointState.READY or (state is EndpointState.SUSPECT and self.table.may_be_busy(launch))
 
     def describe(self, replica: Replica) -> Cache:
         now = self.context.now()

@@ -179,11 +179,11 @@ class Dispatcher(StreamObserver):
         return Queued()
 
     def _can_slice(self, stream: Stream, route: Route) -> bool:
-        """The prefill queue gives up a target that is not ready, and there may be no other."""
+        """The prefill queue gives up a target that drains, and there may be no other."""
         launch = route.decoder.launch
         record = self.table.record(launch)
-        is_ready = self.table.candidates().states.get(launch) is EndpointState.READY
-        return is_ready and record is not None and choose_caching(stream, route, record) is Caching.SLICES
+        is_draining = self.table.candidates().states.get(launch) is EndpointState.DRAINING
+        return not is_draining and record is not None and choose_caching(stream, route, record) is Caching.SLICES
 
     def _explain(self, stream: Stream, effect: ev.Dispatch, no_route: NoRoute) -> ev.NoWorker:
         model = stream.job.request.model

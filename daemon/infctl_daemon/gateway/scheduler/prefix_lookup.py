@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 
-from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.conversation_table import Conversation
 from infctl.domain.routing.conversations import MIN_TOKENS, is_costly, must_wait
 from infctl.domain.routing.policies import Policy
@@ -118,8 +118,7 @@ class PrefixLookup:
         home = self._conversations.find_replica(conversation.home)
         if home is None or not is_costly(self.tokens, home.expected_rate):
             return None
-        is_ready = self._table.candidates().states.get(home.launch) is EndpointState.READY
-        is_serving = is_ready or home.launch in self._conversations.leaving
+        is_serving = self._conversations.is_ready_or_stalled(home.launch) or home.launch in self._conversations.leaving
         return home if is_serving and self.state_on(home).cached >= self.tokens / 2 else None
 
     @property
@@ -284,7 +283,7 @@ class PrefixLookup:
             return False
         if not (self._is_followed_on(replica) and self._table.max_cache_wait(replica.endpoint.pool)):
             return False
-        conversation = conversations.with_fork(self._conversation, self._stream.job, state.cached)
+        conversation = self._conversation
         return must_wait(conversation, self.tokens - state.cached, conversations.describe(replica), self._now)
 
     def _is_followed_on(self, replica: Replica) -> bool:
@@ -300,9 +299,9 @@ class PrefixLookup:
     def settle_on(self, endpoint: Endpoint) -> None:
         """Record that the endpoint's cache is the home of the stream's conversation from now on."""
         if self._conversation is not None:
-            replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+            replica, _ = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
             is_followed = replica is not None and self._is_followed_on(replica)
-            self._conversations.place(self._stream, replica if is_followed else None, state.cached)
+            self._conversations.place(self._stream, replica if is_followed else None)
 
     def fits_memory(self, endpoint: Endpoint) -> bool:
         replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)

@@ -20,6 +20,7 @@ from infctl.domain.routing.policies.cache_aware import estimate_costs
 from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, compatible, pick
 from infctl.domain.value import replace
 from infctl.store.records.cluster import EndpointRecord
+from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
@@ -30,6 +31,7 @@ from infctl_daemon.gateway.streams.request_registry import ClientRequest, Reques
 from infctl_daemon.gateway.streams.stream import Stream
 
 MIN_SAVING_SECONDS = 0.1  # for less, no slot is left empty
+STALL_RELEASE_SECONDS = 2.5  # for a quarantine to end after its worker has woken
 MAX_PREFERRED = 8  # each is checked whenever a slot becomes free
 
 
@@ -73,19 +75,26 @@ class Router:
         if prompt.home and (leaving := self._find_leaving_home(stream, prompt, self._requirements(stream), is_busy)):
             return leaving
         passed_over: dict[str, Endpoint] = {}
+        without_room: dict[str, Endpoint] = {}
+
+        def has_only_margin(endpoint: Endpoint) -> bool:
+            """In the engine's own queue, a step that another cache has turned away would wait without a bound."""
+            return bool(without_room) and self._table.cluster_load.load.get(endpoint.launch, 0) >= endpoint.max_running
 
         def note_if_busy(endpoint: Endpoint) -> bool:
             if may_wait and prompt.must_wait_turn(endpoint):
-                return True
-            if is_busy(endpoint) or prompt.must_follow_slices(endpoint):
+                without_room[endpoint.launch] = endpoint
+            elif is_busy(endpoint) or prompt.must_follow_slices(endpoint) or has_only_margin(endpoint):
                 passed_over[endpoint.launch] = endpoint
-            return endpoint.launch in passed_over
+            return endpoint.launch in passed_over or endpoint.launch in without_room
 
         route = self._route(stream, effect, prompt.policy, note_if_busy)
         if isinstance(route, NoRoute):
             return self._find_fallback(stream, effect) or route
-        if may_wait and prompt.must_wait_turn(route.decoder):
-            self._hold_for_turn(stream, prompt, route.decoder, has_room_elsewhere=bool(passed_over))
+        if prompt.home and self._wait_out_stall(stream, prompt, prompt.home, route):
+            return None
+        if without_room and note_if_busy(route.decoder):
+            self._wait_for_room(stream, prompt, next(iter(without_room.values())), passed_over)
             return None
         if not (may_wait and passed_over):
             return route
@@ -103,11 +112,24 @@ class Router:
             return None
         return route
 
-    def _hold_for_turn(self, stream: Stream, prompt: PrefixLookup, full: Endpoint, *, has_room_elsewhere: bool) -> None:
-        if has_room_elsewhere:
-            self._queue.hold(stream, line=Line.PREFILL)
+    def _wait_out_stall(self, stream: Stream, prompt: PrefixLookup, home: Replica, route: Route) -> bool:
+        """Queue a step that would leave its cache only because of a stall, which may be over soon."""
+        if route.decoder.launch == home.launch or not self._table.may_be_busy(home.launch):
+            return False
+        if not self._queue.may_prefer(stream):
+            return False
+        seconds = STALL_RELEASE_SECONDS + prompt.tokens / home.expected_rate  # about doubles its TTFT at worst
+        self._queue.hold(stream, Preference(frozenset([home.launch]), seconds))
+        return True
+
+    def _wait_for_room(
+        self, stream: Stream, prompt: PrefixLookup, full: Endpoint, busy: Mapping[str, Endpoint]
+    ) -> None:
+        """Queue a step apart from those that can use the slots of `full`. The `busy` workers have room for it."""
+        if prompt.home and prompt.home.launch in busy:
+            self._queue.hold(stream, Preference(frozenset([prompt.home.launch]), seconds=None))
             return
-        self._queue.hold(stream, line=Line.TURN)
+        self._queue.hold(stream, line=Line.PREFILL if busy else Line.TURN)
         if prompt.wait_turn(full):
             choice = structs.replace(prompt.choice(full), by="turn")
             stream.placement = structs.replace(stream.placement, routing=choice)
@@ -123,6 +145,8 @@ class Router:
         """Return the draining worker that has the stream's conversation cached, if it can start the step now."""
         home = prompt.home
         if home is None or not self.is_leaving(home.launch) or home.launch in self._trials.find_barred_launches(stream):
+            return None
+        if self._table.may_be_busy(home.launch):
             return None
         for endpoint in self._table.endpoints():
             if endpoint.launch == home.launch and compatible(endpoint, requirements) and not is_busy(endpoint):

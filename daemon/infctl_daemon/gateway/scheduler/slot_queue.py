@@ -42,6 +42,7 @@ class Line(Enum):
     SLOT = auto()
     PREFILL = auto()  # a worker that has time for its slices
     TURN = auto()  # room in a cache (ADR 36)
+    DUE = auto()  # as PREFILL, after the longest wait for room
 
 
 class _Destination(NamedTuple):
@@ -49,6 +50,7 @@ class _Destination(NamedTuple):
     priority: int
     wants_long_context: bool
     preferred: frozenset[str] = frozenset()
+    has_timer: bool = False  # that ends the preference, so that it may outlast a stall
     line: Line = Line.SLOT
 
 
@@ -141,14 +143,16 @@ class SlotQueue:
             self._queue_key(stream), self._tenant(stream).priority, wants_long_context, line=line
         )
         if preference is not None:
-            destination = destination._replace(preferred=preference.launches)
+            destination = destination._replace(preferred=preference.launches, has_timer=preference.seconds is not None)
             if preference.seconds is not None:
                 loop = asyncio.get_running_loop()
                 entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
             if entry.waiter is not None and entry.waiter.destination == destination:
                 return  # as a new waiter it would be offered the same slot forever
-        elif entry.waiter is not None and line in (Line.SLOT, self._waiting[entry.waiter][1].line):
-            return
+        elif entry.waiter is not None:
+            current = self._waiting[entry.waiter][1].line
+            if line in (Line.SLOT, current) or current is Line.DUE:
+                return
         self._join(stream, destination)
         if stream is not self._offered:
             self.wake()
@@ -195,8 +199,8 @@ class SlotQueue:
         self.wake()
 
     def end_turn_wait(self, stream: Stream) -> None:
-        if (waiter := self._entries[stream].waiter) is not None and self._waiting[waiter][1].line is Line.TURN:
-            self._join(stream, self._waiting[waiter][1]._replace(line=Line.PREFILL))
+        if (waiter := self._entries[stream].waiter) is not None:
+            self._join(stream, self._waiting[waiter][1]._replace(line=Line.DUE))
 
     def _offer_slots(self) -> None:
         self._is_wake_scheduled = False
@@ -220,13 +224,15 @@ class SlotQueue:
         serving = self._table.candidates().serving(key.model, key.adapter, key.pin, key.unfit)
         if isinstance(serving, NoRoute):
             return True
+        if destination.has_timer and all(map(self._table.may_be_busy, destination.preferred)):
+            return False
         if destination.line is Line.TURN:
             return self._are_turns_offered
         has_no_slot = self.slots.busy_check(key.model, destination.priority)
 
         def is_busy(endpoint: Endpoint) -> bool:
             replicas = self._table.prefixes[endpoint.launch]
-            is_slicing = destination.line is Line.PREFILL and all(replica.has_enough_to_slice for replica in replicas)
+            is_slicing = destination.line is not Line.SLOT and all(replica.has_enough_to_slice for replica in replicas)
             return is_slicing or has_no_slot(endpoint)
 
         if preferred := [endpoint for endpoint in serving if endpoint.launch in destination.preferred]:
@@ -237,7 +243,7 @@ class SlotQueue:
     def _end_preference(self, stream: Stream) -> None:
         if (waiter := self._entries[stream].waiter) is not None:
             _, destination = self._waiting[waiter]
-            self._join(stream, destination._replace(preferred=frozenset()))
+            self._join(stream, destination._replace(preferred=frozenset(), has_timer=False))
             self.wake()
 
     def _join(self, stream: Stream, destination: _Destination) -> None:

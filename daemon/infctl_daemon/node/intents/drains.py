@@ -275,9 +275,12 @@ class GroupDrain:
         self.feed(ev.Permitted() if block is None else ev.Blocked(block.rule, block.why))
 
     async def _withdraw(self, launch: str) -> None:
+        executor = self._loop.executor
         seconds = 0.0
-        if not self._request.is_faulty and self._loop.executor.health_state == EndpointState.READY:
+        if not self._request.is_faulty and executor.health_state != EndpointState.UNFIT:
             seconds = self.state.limit_conversations(asyncio.get_running_loop().time())
+        if executor.launch is not None:
+            executor.launch.conversation_seconds = seconds
         transactions = self._context.transactions
         revision = await transactions.restate(self.state.group, launch, "draining", conversation_seconds=seconds)
         # gateways may still route to a launch without an endpoint, so retry until it is back

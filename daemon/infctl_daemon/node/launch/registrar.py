@@ -198,7 +198,11 @@ class Registrar:
 
             while True:
                 as_draining = is_withdrawn()
-                record = msgspec.structs.replace(record, state="draining" if as_draining else state)
+                record = msgspec.structs.replace(
+                    record,
+                    state="draining" if as_draining else state,
+                    conversation_seconds=launch.conversation_seconds if as_draining and state != "unfit" else 0.0,
+                )
                 rejection = await transactions.publish(record, secret, lease)
                 if rejection or as_draining == is_withdrawn():
                     break  # otherwise a drain started or was cancelled during the write

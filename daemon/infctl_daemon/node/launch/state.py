@@ -88,6 +88,7 @@ class Launch:
     cache_tokens: int = 0  # the same with its host tier
     prefix_cache: bool = True
     running_limit: int = 0  # how many requests the engine runs at once; 0: unknown
+    conversation_seconds: float = 0.0  # set by a drain, for its endpoint
     content_tried: bool = False  # we have tried to find the content revision of an adopted launch
     rank_stopped: bool = False  # by a signal; the health watch sets it
     ranks_unseen_since: float = 0.0  # monotonic

@@ -86,7 +86,7 @@ def test_a_cold_context_waits_only_if_it_would_displace_a_conversation_that_is_n
 
 
 def test_many_with_one_deadline_start_early_enough():
-    waits = [Wait(NOW + 20, 2.0, number) for number in range(10)] + [Wait(NOW + 100, 2.0, 10)]
+    waits = [Wait(NOW + 30, 2.0, number) for number in range(10)] + [Wait(NOW + 100, 2.0, 10)]
     assert list_due(waits[:1], 0.0, 1, NOW) == list_due(waits, 0.0, 2, NOW) == []
     assert list_due(waits, 0.0, 1, NOW) == list(range(10))
 
