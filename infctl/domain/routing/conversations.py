@@ -27,6 +27,7 @@ WAIT_PER_COST = 4.0
 SLICING_FACTOR = 2.0  # on the time of a prefill, for the decode steps and short prompts between its slices
 MIN_STAY_SECONDS = 20.0  # before a move for balance; most conversations that end soon have ended by then
 MAX_PAYBACK_SECONDS = 120.0  # the load of a pool is not known further ahead
+MAX_LAG_SHARE = 0.03  # of a context, that its copy may lack; about what one step adds anyway
 BALANCED_SHARE = 0.8  # of the source's conversations; smaller differences come and go by chance
 
 
@@ -134,6 +135,11 @@ def choose_target(conversation: Conversation, caches: Sequence[Cache]) -> Cache 
     if target is None or not conversation.is_returning:
         return None
     return target if is_costly(target.residents.count_own(conversation), target.rate) else None
+
+
+def must_catch_up(tokens: int, copied: int, last_round: int) -> bool:
+    """Check whether a context has outgrown its copy. Each round must be smaller, or the copy would never end."""
+    return MAX_LAG_SHARE * tokens < tokens - copied < last_round / 2
 
 
 def repays_move(conversation: Conversation, source: Cache, target: Cache, now: float) -> bool:

@@ -225,6 +225,17 @@ async def test_a_short_stall_ends_no_hand_over_and_sends_no_step_off_cold(tmp_pa
         assert min(step.cached_share for step in agents.list_later_steps(began)) >= 0.9
 
 
+@simulated
+async def test_a_copy_catches_up_with_a_context_that_grows_fast(tmp_path):
+    async with slow_prefill(tmp_path, 2) as cluster, conversing(cluster.url, tokens=4, tool_seconds=0.5) as agents:
+        agents.add(2, 10_000, result_tokens=150)
+        await agents.wait_for_steps(2)
+        began = time.monotonic()
+        await run(cluster, "drain", "group/tiny-0")
+        await agents.wait_for_steps(2)
+        assert min(step.cached_share for step in agents.list_later_steps(began)) >= 0.95
+
+
 async def ask(http, api, messages):
     """Return the text of the answer, and the share of the prompt that was cached."""
     if api == "/v1/responses":

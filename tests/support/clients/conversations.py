@@ -47,12 +47,12 @@ class Agents:
         self._has_sessions = has_sessions
         self._tasks = []
 
-    def add(self, count, context_tokens, *, shared=(), headers=None):
+    def add(self, count, context_tokens, *, shared=(), headers=None, result_tokens=4):
         for _ in range(count):
             context = [*shared, *new_context(context_tokens - len(shared))]
-            self._tasks.append(asyncio.create_task(self._run(len(self._tasks), context, headers or {})))
+            self._tasks.append(asyncio.create_task(self._run(len(self._tasks), context, headers or {}, result_tokens)))
 
-    async def _run(self, agent, context, headers):
+    async def _run(self, agent, context, headers, result_tokens):
         rng = random.Random(agent)
         if self._has_sessions:
             headers = headers | {"x-infctl-session": str(agent)}
@@ -61,7 +61,7 @@ class Agents:
             self.steps.append(step)
             url = self._urls[(agent + turn) % len(self._urls)]
             await watch(url, body(context, self._tokens), step.seen, timeout=600, headers=headers)
-            context = context + step.seen.ids + rng.choices(_WORDS, k=4)
+            context = context + step.seen.ids + rng.choices(_WORDS, k=result_tokens)
             await asyncio.sleep(self._tool_seconds * rng.uniform(0.5, 1.5))
 
     async def wait_for_steps(self, count=2, timeout=120):

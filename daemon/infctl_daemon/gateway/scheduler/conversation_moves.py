@@ -14,7 +14,7 @@ import structlog
 
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing.conversation_table import Conversation
-from infctl.domain.routing.conversations import Cache, choose_target, is_costly, repays_move
+from infctl.domain.routing.conversations import Cache, choose_target, is_costly, must_catch_up, repays_move
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.slices import Caching, Source
 from infctl.store.records.cluster import EndpointRecord
@@ -58,6 +58,7 @@ class ConversationMoves(StreamObserver):
     conversations: Conversations
     _departures: dict[str, _Departure] = field(default_factory=dict)  # by launch
     _copies: dict[Preparation, int] = field(default_factory=dict)  # with the id of the conversation
+    _later_steps: dict[int, Stream] = field(default_factory=dict)  # the latest since a copy began, by the same id
     _failed_at: dict[str, float] = field(default_factory=dict)  # by launch
 
     async def run(self) -> None:
@@ -78,6 +79,8 @@ class ConversationMoves(StreamObserver):
         source = self.conversations.find_replica(conversation.home)
         if source is None or source.launch != stream.placement.launch:
             return
+        if conversation.id in self._copies.values():
+            self._later_steps[conversation.id] = stream
         if source.launch in self.conversations.leaving:
             self._departures[source.launch].steps[conversation.id] = stream
             self._advance(source.launch)
@@ -210,10 +213,24 @@ class ConversationMoves(StreamObserver):
     def on_copy_ended(self, preparation: Preparation, is_cached: bool) -> None:
         if preparation.caching is Caching.NONE:
             self._failed_at[preparation.replica.launch] = self.context.now()
-        self._end_copy(preparation, "moved" if is_cached else "failed")
+        if not (is_cached and self._catch_up(preparation)):
+            self._end_copy(preparation, "moved" if is_cached else "failed")
+
+    def _catch_up(self, preparation: Preparation) -> bool:
+        """Copy what the steps have added during a slow copy. Return whether that has begun."""
+        stream = self._later_steps.pop(self._copies[preparation], None)
+        conversation = self.conversations.known.get(self._copies[preparation])
+        if stream is None or stream.error or conversation is None or not self._is_wanted(preparation):
+            return False
+        if not must_catch_up(stream.job.prompt_tokens, preparation.tokens, preparation.computed):
+            return False
+        del self._copies[preparation]
+        self._start_copy(stream, conversation, self.conversations.describe(preparation.replica), preparation.move.why)
+        return True
 
     def _end_copy(self, preparation: Preparation, outcome: str) -> None:
         self.context.metrics.count(CONVERSATION_MOVES, preparation.move.why, outcome)
+        self._later_steps.pop(self._copies[preparation], None)
         conversation = self.conversations.known.get(self._copies.pop(preparation))
         if conversation is None or conversation.target != preparation.replica.place:
             return
