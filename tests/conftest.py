@@ -17,6 +17,8 @@ from tests.support.monitoring import log_tail
 from tests.support.processes import preload
 
 STARTED = pytest.StashKey[float]()
+# Their variants on SGLang run none of our code, so only another SGLang or a changed test can make them fail.
+ENGINE_ONLY = ("test_process_faults", "test_engine_abort", "test_engine_control")
 preload.install()
 
 
@@ -29,6 +31,8 @@ def pytest_collection_modifyitems(items):
         if item.get_closest_marker("sglang"):
             shared = [name for name in ("kind", "shared_rig", "smollm_cluster") if name in item.fixturenames]
             item.add_marker(pytest.mark.xdist_group(shared[0] if shared else item.path.stem))
+            if item.path.parent.name == "conformance" and item.path.stem in ENGINE_ONLY:
+                item.add_marker(pytest.mark.long)
         elif item.get_closest_marker("root"):
             # A cluster's life takes about as long as the other root tests, some of which share the default ports.
             item.add_marker(pytest.mark.xdist_group("life" if item.path.stem == "test_cluster_life" else "root"))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from _pytest.runner import runtestprotocol
 
-TIMEOUT_SECONDS = 1200  # in real time; CI gives simulations only the CPU that other tests leave
+TIMEOUT_SECONDS = 2400  # in real time; CI gives simulations only the CPU that other tests leave
 _REPORTS = pytest.StashKey[list[pytest.TestReport]]()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(3000)]
 
 ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"

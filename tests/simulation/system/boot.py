@@ -24,7 +24,7 @@ from tests.support.processes.preload import import_everything
 
 T = TypeVar("T")
 
-STUCK_SECONDS = 120.0  # without progress, in real time: it spins, or blocks in a real call
+STUCK_SECONDS = 300.0  # without progress, in real time and at low priority: it spins, or blocks in a real call
 _REPLACEMENTS = {
     id(real): (real, simulated)
     for module in (clocks, files, network, processes, seams)
