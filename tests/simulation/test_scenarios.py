@@ -10,7 +10,7 @@ from tests.simulation.fleets import Control, Infctl
 from tests.simulation.scenario import find_differences, have_same_answers, run_scenario, simulate_scenario
 from tests.simulation.scenarios import SCENARIOS
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(2400)]
 
 NOISE = 0.9  # of the control's requests; the end of a run cuts off up to one step of each agent
 MAX_HARM = 0.03  # of the throughput

@@ -15,6 +15,7 @@ items:
     routing: cache-aware
     seedRequests: false
     launchWaitSeconds: 0.0
+    cacheWaitSeconds: 120.0
     budgets:
       disruptions: 1
       recoveryTokens: 0
