@@ -74,6 +74,7 @@ def test_turns_get_twice_as_much_done_as_thrashing(tmp_path):
     ("count", "context_tokens", "output_tokens", "tool_seconds"),
     [
         (4, 40_000, 20, 0.2),
+        (5, 30_000, 200, 5.0),
         (5, 30_000, 200, 10.0),
         (12, 12_000, 20, 5.0),
         (12, 12_000, 20, 20.0),
@@ -87,7 +88,8 @@ def test_turns_get_twice_as_much_done_as_thrashing(tmp_path):
 def test_no_size_or_tool_time_does_worse_than_the_control(tmp_path, count, context_tokens, output_tokens, tool_seconds):
     """The contexts need from 120 to 400 % of the cache."""
     agents = Agents(count, context_tokens, output_tokens=output_tokens, tool_seconds=tool_seconds, timeout=600)
-    scenario = replace(SCENARIOS["too-many-agents"], agents=agents, late_agents=0, seconds=240)
+    seconds = 600 if count < 10 else 240  # or a single step would be 3 % of all
+    scenario = replace(SCENARIOS["too-many-agents"], agents=agents, late_agents=0, seconds=seconds)
     infctl, control = (simulate_scenario(scenario, kind, tmp_path) for kind in (Infctl, Control))
     rates = [outcome.measure_rate(0, scenario.seconds) for outcome in (infctl, control)]
     print(f"{agents}: {rates[0]:.3f} steps a second, the control {rates[1]:.3f}; infctl: {infctl}")

@@ -24,6 +24,9 @@ COLD_SHARE = 0.25  # of a context; a step that adds this much displaces others l
 # A step waits so many times as long as its turn will cost the others together. Turns then take a tenth of an engine's
 # time at 120 % of its cache, whatever the sizes.
 WAIT_PER_COST = 4.0
+# A wait must save so many times what it costs. At a ratio near 1, steps wait in some moments and displace each other in
+# the rest, which did 5 % less than no waits.
+MIN_WAIT_GAIN = 2.0
 SLICING_FACTOR = 2.0  # on the time of a prefill, for the decode steps and short prompts between its slices
 MIN_STAY_SECONDS = 20.0  # before a move for balance; most conversations that end soon have ended by then
 MAX_PAYBACK_SECONDS = 120.0  # the load of a pool is not known further ahead
@@ -92,7 +95,7 @@ def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool
     if not cache.residents.paused:
         return False
     displaced = min(cache.residents.paused, key=attrgetter("seen_at"))
-    return _estimate_cost(prefill_seconds, cache) < max(displaced.pause, now - displaced.seen_at)
+    return _estimate_cost(prefill_seconds, cache) < MIN_WAIT_GAIN * max(displaced.pause, now - displaced.seen_at)
 
 
 def _estimate_cost(prefill_seconds: float, cache: Cache) -> float:

@@ -82,7 +82,7 @@ def test_a_cold_context_waits_only_if_it_would_displace_a_conversation_that_is_n
     assert not must_wait(cold, 10_000, cache([agent(pauses=()) for _ in range(9)]), NOW), "none of them comes back"
     paused = [agent(pauses=(30.0,), is_open=False) for _ in range(9)]
     assert not must_wait(cold, 10_000, cache(paused, running=2), NOW)
-    assert must_wait(cold, 10_000, cache(paused, running=20), NOW)
+    assert must_wait(cold, 10_000, cache(paused, running=40), NOW)
 
 
 def test_many_with_one_deadline_start_early_enough():
