@@ -31,7 +31,7 @@ def test_a_document_becomes_a_drill() -> None:
     ("faults", "message"),
     [
         ("[{act: kill, part: rnk}]", "did you mean rank?"),
-        ("[{act: burst, part: etcd}]", "burst applies to clients, not etcd"),
+        ("[{act: burst, part: etcd}]", "burst applies to clients, conversations, not etcd"),
         ("[{act: freeze, part: etcd}]", "set lastsSeconds"),
         ("[{act: kill, part: rank, afterSecond: 2}]", "did you mean afterSeconds?"),
         ("[]", "at least 1 item"),

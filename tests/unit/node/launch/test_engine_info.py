@@ -100,6 +100,7 @@ async def test_deterministic_needs_engine_version(
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
     launch.running_limit = 0
     launch.kv_tokens = 0
+    launch.cache_tokens = 0
     launch.prefix_cache = True
     launch.task = ""
     endpoint = build_record(context, launch, 1, "ready")
