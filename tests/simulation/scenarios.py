@@ -13,6 +13,7 @@ from tests.simulation.scenario import REFERENCE_COSTS, Scenario
 from tests.soak.workload import POISON_BYTE
 
 POISON = len(SPECIALS) + POISON_BYTE
+LONG_WARM_UP = 20.0  # seconds; the first steps of all agents must be over before the fault, also on one replica
 LONG_ANSWERS = Agents(9, context_tokens=700, output_tokens=600)
 
 
@@ -43,11 +44,15 @@ async def _kill_with_wrong_clocks(fleet: Fleet) -> None:
 
 SCENARIOS = {
     "kill": Scenario(lambda fleet: fleet.kill_engine(0)),
-    "kill-only-replica": Scenario(lambda fleet: fleet.kill_engine(0), replicas=1, load_seconds=540, seconds=600),
+    "kill-only-replica": Scenario(
+        lambda fleet: fleet.kill_engine(0), replicas=1, load_seconds=540, warm_up_seconds=LONG_WARM_UP, seconds=600
+    ),
     "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60)),
     "cut-off": Scenario(lambda fleet: fleet.cut_engine(0, 40), can_be_real=False),
     "kill-gateway": Scenario(lambda fleet: fleet.kill_gateway()),
-    "kill-daemon": Scenario(lambda fleet: fleet.kill_daemon(0, 55), replicas=1, seconds=60),
+    "kill-daemon": Scenario(
+        lambda fleet: fleet.kill_daemon(0, 55), replicas=1, warm_up_seconds=LONG_WARM_UP, seconds=60
+    ),
     "hung-store": Scenario(_kill_engine_without_store),
     "lost-history": Scenario(_forget_a_relaunch, can_be_real=False),
     "wrong-clocks": Scenario(_kill_with_wrong_clocks, can_be_real=False),
