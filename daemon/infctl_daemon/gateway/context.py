@@ -58,6 +58,7 @@ class GatewayContext:
         self.old_peer_seen_at = float("-inf")  # of a gateway that cannot read split records
         self.sibling_peers: dict[str, str] = {}  # the peer addresses of this gateway's other workers, by name
         self.other_peers: dict[str, str] = {}  # those of all other gateway processes that we can reach
+        self.lost_peers: dict[str, float] = {}  # the addresses of those whose records have gone, and since when
         self.is_shard_down: Callable[[str], bool] = lambda key: False  # of the request store, while others work
         self.loopback = loopback_id()
         self.incarnation = int.from_bytes(os.urandom(2), "big")

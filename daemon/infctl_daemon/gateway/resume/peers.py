@@ -212,6 +212,12 @@ class Peers:
         peers = list(self._context.other_peers.values())
         return random.sample(peers, min(len(peers), MAX_ASKED))
 
+    @property
+    def lost(self) -> list[str]:
+        """The processes whose records have gone lately. One that is only cut off from etcd still has its streams."""
+        registered = set(self._context.other_peers.values())
+        return [peer for peer in self._context.lost_peers if peer not in registered][-MAX_ASKED:]
+
     async def find_owner(self, peers: Sequence[str], request_id: str, principal: Principal) -> str:
         """Return the peer that has the principal's request, or ""."""
         if not is_stream_id(request_id):

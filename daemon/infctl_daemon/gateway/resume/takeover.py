@@ -143,7 +143,7 @@ class Takeover:
             except ClientError as error:
                 # The store is down or has lost the record, and the owner cancels a stream that no reader reaches.
                 is_unknown = isinstance(error, LookupFailed) or error.status == 404
-                if is_unknown and (owner := await peers.find_owner(peers.others, request_id, principal)):
+                if is_unknown and (owner := await peers.find_owner(peers.others + peers.lost, request_id, principal)):
                     return owner
                 raise
 

@@ -22,6 +22,7 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 
 log = structlog.get_logger()
 MAX_PEERS = 1024  # 32 gateways with the most workers
+LOST_PEER_SECONDS = 300.0  # for which a gateway without a record is still asked; most partitions are shorter
 
 
 class PeerState:
@@ -49,6 +50,8 @@ class PeerState:
 
     def refresh(self) -> None:
         """Recompute the peers' load, and pass it to routing, replays and admission."""
+        since = self._context.now() - LOST_PEER_SECONDS
+        self._context.lost_peers = {address: at for address, at in self._context.lost_peers.items() if at > since}
         peer_load = combine_reports(self._reports, self._context.name, self._context.now())
         self._table.update_peers(peer_load)
         self._replays.update_peers(peer_load)
@@ -70,9 +73,11 @@ class PeerState:
     def _apply_record(self, key: str, value: bytes | None) -> None:
         name = key.removeprefix(self._context.keys.gateways)
         self._context.sibling_peers.pop(name, None)
-        self._context.other_peers.pop(name, None)
+        address = self._context.other_peers.pop(name, None)
         if value is None:
             self._reports.pop(name, None)
+            if address:
+                self._context.lost_peers[address] = self._context.now()
         elif name in self._reports or len(self._reports) < MAX_PEERS:
             try:
                 record = decode(GatewayRecord, value)
