@@ -15,7 +15,6 @@ ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
 SEEDS = range(10)
 REPEATED_SEED = 1
-POISON_SEED = 9
 
 
 def simulate(*arguments, **env):
@@ -24,20 +23,10 @@ def simulate(*arguments, **env):
     return subprocess.run(command, cwd=ROOT, env=os.environ | env, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("seed", [seed for seed in SEEDS if seed not in (REPEATED_SEED, POISON_SEED)])
+@pytest.mark.parametrize("seed", [seed for seed in SEEDS if seed != REPEATED_SEED])
 def test_seed_passes(seed):
     result = simulate("--seed", seed)
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_poison_seed_has_only_its_known_problem():
-    result = simulate("--seed", POISON_SEED)
-    assert result.returncode == 1, result.stdout + result.stderr
-    assert set(re.findall(r"PROBLEM ([\w ]+)", result.stdout)) == {"one poison prompt crashed "}, result.stdout
-    timeline = result.stdout.partition("timeline:")[2]
-    assert re.search(r"begin poison.*launch\.failed.*PROBLEM", timeline, re.DOTALL)
-    assert f"repeat it with: make simulate ARGS='--seed {POISON_SEED}'" in timeline
-    pytest.xfail("a poison request is replayed before its crash is known, and ends all three replicas")
 
 
 def test_seed_repeats_exactly():
@@ -52,4 +41,6 @@ def test_sabotaged_gateway_fails():
     gateway = shlex.join([sys.executable, str(SABOTAGE), "replay-cut-off-by-one"])
     result = simulate("--seed", REPEATED_SEED, "--seeds", 1, INFCTL_GATEWAY_COMMAND=gateway)
     assert result.returncode == 1 and ": wrong: " in result.stdout
+    assert "PROBLEM" in result.stdout.partition("timeline:")[2]
+    assert f"repeat it with: make simulate ARGS='--seed {REPEATED_SEED}'" in result.stdout
     assert result.stdout.splitlines()[-1].startswith(f"1 seeds, failed: {REPEATED_SEED},")

@@ -95,7 +95,7 @@ def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool
     if not cache.residents.paused:
         return False
     displaced = min(cache.residents.paused, key=attrgetter("seen_at"))
-    return _estimate_cost(prefill_seconds, cache) < MIN_WAIT_GAIN * max(displaced.pause, now - displaced.seen_at)
+    return _estimate_cost(prefill_seconds, cache) < max(MIN_WAIT_GAIN * displaced.pause, now - displaced.seen_at)
 
 
 def _estimate_cost(prefill_seconds: float, cache: Cache) -> float:

@@ -190,7 +190,7 @@ async def test_a_full_kv_cache_keeps_requests_in_the_gateway(clients):
     """Of the four slots, the cache has room for two."""
     first, _ = [(await clients.start(group="a", prompt=new_prompt(80_000)))[0] for _ in range(2)]
     batch = [(await clients.queue(group="a", priority="batch", prompt=new_prompt(50_000)))[0] for _ in range(2)]
-    assert (await clients.status())["admission"]["waiting_for_slot"] == 1
+    assert not any(stream.ids for stream in batch)
     interactive = await clients.queue(group="a", priority="interactive", prompt=new_prompt(50_000))
     first.task.cancel()
     await started(interactive)
