@@ -171,6 +171,11 @@ async def test_unwritten_stream_is_not_called_lost_after_an_outage(cluster, expe
         argv = [*command(cluster.folder), "--endpoints", other_link.endpoint]
         other, admin = await cluster.spawn_gateway("no-lease", "no-lease", argv, "0")
         await until(lambda: "store.unavailable" in cluster.log("no-lease"), 30, "it has noticed the outage")
+
+        async def has_expired():
+            return await cluster.store.get(cluster.keys.gateway("late-owner")) is None
+
+        await until(has_expired, 30, "the other gateway cannot learn the owner's address, and so cannot ask it")
         seen, task = await begin(owner, 20)
         await other_link.heal()
         await until(lambda: is_routing(cluster, admin), 30, "it has reached etcd")
