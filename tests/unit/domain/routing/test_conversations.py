@@ -68,8 +68,10 @@ def test_a_move_survives_the_report_of_a_step_that_ran_meanwhile():
 
 def test_only_the_older_half_of_the_lowest_class_gives_way():
     agents = [agent(placed_at=number, priority=int(number >= 6)) for number in range(10)]
-    assert [must_wait(one, 100, cache(agents), NOW) for one in agents] == [False] * 6 + [True] * 2 + [False] * 2
-    assert not any(must_wait(one, 100, cache(agents[1:]), NOW) for one in agents[1:])
+    assert [must_wait(resident, 100, cache(agents), NOW) for resident in agents] == [False] * 6 + [True] * 2 + [
+        False
+    ] * 2
+    assert not any(must_wait(resident, 100, cache(agents[1:]), NOW) for resident in agents[1:])
 
 
 def test_a_cold_context_waits_only_if_it_would_displace_a_conversation_that_is_needed_soon():
