@@ -6,6 +6,7 @@ import asyncio
 import signal
 from pathlib import Path
 
+import psutil
 import pytest
 
 from infctl_daemon.proc import cgroupfs, kill
@@ -30,6 +31,9 @@ async def test_unkillable_process_is_reported_once(
     tree = ProcessTree(container.main, lambda process: None, container=container)
     tree.begin("main")
     await cases.until_grown(tree, 3)
+    children = [psutil.Process(watched.ident.pid) for watched in tree.living if watched.ident != tree.main]
+    await cases.until(lambda: all(child.cmdline() == ["sleep", "600"] for child in children), "the children run sleep")
+    await tree.scan()  # until its exec, a child has the title of the shell
     stuck: WatchedProcess = next(w for w in tree.living if w.ident != tree.main)
     freezer.hold(stuck.ident.pid)
     kills.clear()  # of the driver's proof
