@@ -82,12 +82,13 @@ class Precedence(IntEnum):
     UNKNOWN = 0
     FOLLOWED = 1  # it lost a peer
     FAILED = 2
-    KILLED = 3  # by a signal from outside the engine
+    SIGNALLED = 3  # such as SIGSEGV; releases up to 0.4.0 also wrote this for a kill
+    KILLED = 4  # by a signal from outside the engine
 
 
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """`unexplained`: a request may have caused it, so it counts towards poison detection (R8).
+    """`unexplained`: a request or the load may have caused it, unless it was a kill (R8).
 
     `own_budget`: it has a restart budget separate from other failures.
     """
@@ -207,7 +208,11 @@ _ARGUMENT_ERRORS = {
     1: re.compile(r'^  File ".*/sglang/srt/arg_groups/.*\n(?:    .*\n)*((?:Value|Assertion)Error.*)', re.MULTILINE),
 }
 # what SGLang's main process prints before it kills its children and itself
-_CHILD_FAILED = ("sigquit", "died during initialization")
+_CHILD_FAILED = re.compile(r"sigquit received|received sigquit|died during initialization|warmup error", re.IGNORECASE)
+_EXCEPTION = "hit an exception"  # after this, too, SGLang may kill its own processes
+_CHILD_EXIT = re.compile(r"Subprocess .* crashed with exit code (-?\d+)")  # by SGLang's watchdog
+_OUTSIDE_SIGNALS = (-1, -2, -9, -15)  # HUP, INT, KILL and TERM; no fault of a process raises them
+_TRACEBACK = "Traceback (most recent call last):"
 # what a rank prints when another one is gone: Gloo, NCCL and the simulator
 _PEER_LOST = ("closed by peer", "reset by peer", "remote process exited", "a peer of this process is gone")
 _SIGABRT = -6  # NCCL's watchdog aborts a rank whose peer is gone
@@ -257,32 +262,55 @@ class Evidence:
 
 def argument_error(evidence: Evidence) -> str:
     """Return the engine's complaint if it exited because of its arguments, else ""."""
-    last_traceback = evidence.output.rpartition("Traceback (most recent call last):")[
-        2
-    ]  # earlier ones may have been handled
+    last_traceback = evidence.output.rpartition(_TRACEBACK)[2]  # earlier ones may have been handled
     for code, pattern in _ARGUMENT_ERRORS.items():
         if evidence.exit_code in (code, None) and (match := pattern.search(last_traceback)):
             return match[1][:_MAX_QUOTED_CHARACTERS]
     return ""
 
 
+def find_exception(output: str) -> str:
+    """Return the line that names the engine's first exception, or "". Later ones often only report that one."""
+    for traceback in output.split(_TRACEBACK)[1:]:
+        lines = [line for line in traceback.splitlines() if line[:1].strip()]
+        if lines:
+            return lines[0][:_MAX_QUOTED_CHARACTERS]
+    return ""
+
+
 def child_failed(output: str) -> bool:
     """Check whether the engine's last lines say that its main process is ending it because a child failed."""
-    return any(phrase in output.lower() for phrase in _CHILD_FAILED)
+    return _CHILD_FAILED.search(output) is not None
 
 
 def precedence(exit_code: int | None, output: str) -> Precedence:
     """Rate an exit by its status and the engine's last lines."""
-    if exit_code is not None and exit_code < 0 and exit_code != _SIGABRT and not child_failed(output):
-        return Precedence.KILLED
-    last_traceback = output.rpartition("Traceback (most recent call last):")[2].lower()
+    last_traceback = output.rpartition(_TRACEBACK)[2].lower()
     lost_peer = any(phrase in last_traceback for phrase in _PEER_LOST)
+    has_own_exception = _EXCEPTION in output and not lost_peer
+    before_cleanup, *cleanup = _CHILD_FAILED.split(output, maxsplit=1)
+    child_codes = {int(code) for code in _CHILD_EXIT.findall(before_cleanup)}
+    if not has_own_exception and not child_codes.isdisjoint(_OUTSIDE_SIGNALS):
+        return Precedence.KILLED
+    if not has_own_exception and not cleanup and exit_code is not None and exit_code < 0 and exit_code != _SIGABRT:
+        return Precedence.KILLED if exit_code in _OUTSIDE_SIGNALS else Precedence.SIGNALLED
     return Precedence.FOLLOWED if lost_peer else Precedence.FAILED
 
 
 def was_killed(reason: str, exit_precedence: int) -> bool:
     """Check whether a signal from outside ended the engine, other than that of the OOM killer."""
     return reason == Cause.CRASH and exit_precedence == Precedence.KILLED
+
+
+def is_external(reason: str, exit_precedence: int) -> bool:
+    """Check whether a launch's end says nothing about its requests, its load or its template."""
+    is_circumstance = traits(reason).kind is Kind.MEMBERSHIP or traits(reason).recovery is Recovery.NONE
+    return is_circumstance or was_killed(reason, exit_precedence)
+
+
+def is_unexplained(reason: str, exit_precedence: int) -> bool:
+    """Check whether a request or the load may have ended a launch."""
+    return traits(reason).unexplained and not is_external(reason, exit_precedence)
 
 
 def classify(evidence: Evidence) -> Cause:

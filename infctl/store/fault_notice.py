@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from infctl.domain.causes import is_external
 from infctl.ports.store import Delete, Op, Put
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -18,9 +19,15 @@ def withdrawal_ops(keys: Keys, group: str) -> list[Op]:
     return [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
 
 
+def with_cause(launch: LaunchRecord, notice: FaultNotice) -> LaunchRecord:
+    """Return the record with the cause of its end, which outlasts the notice."""
+    external = is_external(notice.reason, notice.precedence)
+    return msgspec.structs.replace(launch, ended_why=notice.reason, is_external=external)
+
+
 def launch_end_ops(keys: Keys, notice: FaultNotice, launch: LaunchRecord, lease: int) -> list[Op]:
     """Return the writes that record the end of `launch`. Notice and event expire with `lease`."""
-    record = msgspec.structs.replace(launch, ended_at=notice.at, ended_by=notice.by, ended_why=notice.reason)
+    record = msgspec.structs.replace(with_cause(launch, notice), ended_at=notice.at, ended_by=notice.by)
     event = EventRecord(
         at=notice.at,
         kind="fault.written",

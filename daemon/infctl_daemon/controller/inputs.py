@@ -106,6 +106,8 @@ def _build_group(
         if status.node != spec.node or status.spec_revision < created_revision:
             status = None  # written by a former owner, or for an earlier group of this name
     generation = snapshot.generations.get(name)
+    counted = generation if generation and generation.created_at == spec.created_at else None
+    last_launch = snapshot.launches.get(status.launch) if status else None  # None: its restart is counted already
     target = snapshot.fence_target(name)
     return Group(
         name=name,
@@ -118,7 +120,11 @@ def _build_group(
         settings=(spec.restart, spec.drain, spec.standby),
         ready=endpoint is not None and endpoint.state == "ready",
         phase=status.phase if status else "idle",
-        restarts=generation.restarts if generation and generation.created_at == spec.created_at else 0,
+        restarts=counted.restarts if counted else 0,
+        external_restarts=counted.external_restarts if counted else 0,
+        has_external_end=last_launch is None or last_launch.is_external,
+        failed_starts=status.failed_starts if status else 0,
+        start_error=status.start_error if status else "",
         message=status.message if status else "",
         drained_by=_drained_by(snapshot, spec, drains),
         operation=_describe_operation(snapshot, spec, drains),

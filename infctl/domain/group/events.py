@@ -182,6 +182,7 @@ class ProcessExited:
     title: str
     status: str = ""
     cause: Cause = Cause.CRASH
+    was_killed: bool = False  # from outside
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +205,7 @@ class FaultSeen:
 
     launch: str
     reason: str
+    was_killed: bool = False  # from outside
 
 
 @dataclass(frozen=True, slots=True)

@@ -176,13 +176,13 @@ def _on_launch_event(group: Group, event: GroupEvent, now: float) -> Step:
                 # the GPU is only suspect: it may be cleared, and the next launch may crash the same way
                 ended, effects = _end(group, now, Cause.DEVICE, f"{group.device}; {evidence}")
                 return replace(ended, own=(*ended.own, now)), effects
-            return _end(group, now, cause, evidence)
+            return _end(group, now, cause, evidence, was_killed=event.was_killed)
         case ev.HangConfirmed(_, evidence) if group.phase in ALIVE:
             return _end(group, now, Cause.HANG, evidence)
         case ev.LaunchDrained(_, reason, grace) if group.phase in ALIVE:
             return _stop_launch(group, reason, grace)
         case ev.FaultSeen(_, reason) if group.phase in ALIVE:
-            ended, effects = _end(group, now, reason, "fault notice by another member")
+            ended, effects = _end(group, now, reason, "fault notice by another member", was_killed=event.was_killed)
             # the notice already exists; only kill
             return replace(ended, fault_pending=False), tuple(e for e in effects if not isinstance(e, ev.WriteFault))
         case ev.FaultWritten() if group.fault_pending:
@@ -353,9 +353,11 @@ def _reset_budget(group: Group) -> Group:
     return replace(_with_failures(group, Failures()), gave_up="")
 
 
-def _mark_ending(group: Group, now: float, reason: str, evidence: str) -> Group:
+def _mark_ending(group: Group, now: float, reason: str, evidence: str, *, was_killed: bool = False) -> Group:
+    """A kill counts only against a spec that has never served, whose loads a memory watchdog may keep ending."""
     served = now - group.ready_at if group.ready_at is not None else 0.0
-    failures = _failures_of(group).with_end(group.policy, reason, now, served)
+    counted_as = Cause.OPERATOR if was_killed and group.has_served else reason
+    failures = _failures_of(group).with_end(group.policy, counted_as, now, served)
     ending = replace(
         group,
         phase=Phase.ENDING,
@@ -399,22 +401,23 @@ def _on_device_failed(group: Group, event: ev.DeviceFailed, now: float) -> Step:
 
 def _blame_device(group: Group, event: ev.DeviceFailed) -> Step:
     """Correct the notice and the failure count when a GPU fault is reported after the exit that it caused (R8)."""
-    last_failure = group.failures[-1:]
+    was_counted = bool(group.ended) and group.ended[-1][0] == group.launch
+    last_failure = group.failures[-1:] if was_counted else ()
     cause_traits = traits(event.cause)
     explained = replace(
         group,
         end_reason=event.cause,
         end_evidence=event.evidence,
         fault_pending=True,
-        failures=group.failures[:-1],
+        failures=group.failures[:-1] if was_counted else group.failures,
         own=(*group.own, *last_failure) if cause_traits.own_budget else group.own,
     )
     return explained, (ev.WriteFault(group.launch, event.cause, event.evidence, event.fault_id),)
 
 
-def _end(group: Group, now: float, reason: str, evidence: str) -> Step:
+def _end(group: Group, now: float, reason: str, evidence: str, *, was_killed: bool = False) -> Step:
     """End the launch: emit the kill and the notice in one step."""
-    ending = _mark_ending(group, now, reason, evidence)
+    ending = _mark_ending(group, now, reason, evidence, was_killed=was_killed)
     return ending, (
         ev.KillLaunch(group.launch, reason),
         ev.WriteFault(group.launch, reason, evidence),
@@ -439,7 +442,7 @@ def _fail(group: Group, why: str) -> Step:
     timers: tuple[GroupEffect, ...] = ()
     gave_up = f"gave up after {why}; {what_clears(group.name)}"
     if group.policy.retry_failed:
-        delay = retry_delay(group.retries, group.launch, has_served=group.has_served)
+        delay = retry_delay(group.retries, group.launch, has_served=group.has_served, max_retry=group.policy.max_retry)
         timers = (ev.SetTimer("retry", "", delay),)
         gave_up = f"gave up after {why}; it is tried again after {delay:.0f} s"
     message = f"{gave_up}; last failure: {group.end_reason}: {group.end_evidence}"

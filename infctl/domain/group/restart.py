@@ -14,7 +14,8 @@ from infctl.domain.causes import Recovery, traits
 
 LONGEST_LOAD = 8  # load deadlines, however well the load advances
 FIRST_RETRY = 15.0  # two tries fall within a minute, in which most late mounts and networks come up
-MAX_RETRY = 300.0  # bounds the outage after its cause has gone, for at most 12 wasted loads an hour
+MAX_RETRY = 300.0  # for a spec that has never served: at most 12 wasted loads an hour
+MAX_SERVED_RETRY = 60.0  # bounds the outage after its cause has gone; its GPUs have nothing else to do
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +24,7 @@ class RestartPolicy:
 
     `own_attempts` applies to causes with a separate budget (`Traits.own_budget`). With `count_in_a_row`, failures do
     not expire while no launch serves; it is off only in the recordings of 0.1.0 and 0.2.0. With `retry_failed`,
-    a failed group is tried again.
+    a failed group is tried again: within `max_retry` seconds, if its spec has served.
     """
 
     first_delay: float = 2.0
@@ -39,6 +40,7 @@ class RestartPolicy:
     good_life: float = 300.0
     count_in_a_row: bool = False
     retry_failed: bool = False
+    max_retry: float = MAX_RETRY  # as in the recordings of releases up to 0.4.0
 
     def delay(self, failures: int, chance: float = 0.5) -> float:
         """Return the backoff after `failures` recent failures: doubling from `first_delay`, up to `max_delay`.
@@ -111,9 +113,9 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
     return Again(policy.delay(count + gpu_failures, chance(launch)))
 
 
-def retry_delay(retries: int, launch: str, *, has_served: bool) -> float:
+def retry_delay(retries: int, launch: str, *, has_served: bool, max_retry: float = MAX_RETRY) -> float:
     """Return how long a failed group waits after `retries` tries. A spec that never served is probably wrong."""
-    backoff = RestartPolicy(first_delay=FIRST_RETRY if has_served else MAX_RETRY, max_delay=MAX_RETRY)
+    backoff = RestartPolicy(FIRST_RETRY, max_retry) if has_served else RestartPolicy(MAX_RETRY, MAX_RETRY)
     return backoff.delay(retries + 1, chance(launch))
 
 

@@ -266,6 +266,7 @@ class Generation(Record, frozen=True, kw_only=True):
     fenced: bool = False
     created_at: str = ""  # of the group whose launches `restarts` counts
     restarts: int = 0
+    external_restarts: int = 0  # those of them that followed an external cause
 
 
 class LaunchRecord(Record, frozen=True, kw_only=True):
@@ -279,6 +280,7 @@ class LaunchRecord(Record, frozen=True, kw_only=True):
     ended_at: str = ""
     ended_by: str = ""
     ended_why: str = ""
+    is_external: bool = False  # its end says nothing about its template or its requests
 
 
 class LaunchPlan(Record, frozen=True, kw_only=True):
@@ -357,6 +359,8 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     pid: int = 0
     processes: int = 0
     restarts: int = 0
+    failed_starts: int = 0  # the latest ones in a row that ended with `start_error`: an exception, or else a cause
+    start_error: str = ""
     reason: str = ""
     message: str = ""
     hint: str = ""
@@ -528,7 +532,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     routing: RoutingChoice | None = None  # of its last attempt
     transfer: TransferRecord | None = None  # of its last attempt, if that ran on a pair
     preparation: PreparationRecord | None = None  # as of its start
-    # unexplained engine crashes while it ran, and its tokens on the last of those engines (R8)
+    # only releases up to 0.4.0 fill these: its marks for crashes, and its tokens on the last engine that crashed
     ends: int = 0
     said: int = 0
     finish_reason: str = ""

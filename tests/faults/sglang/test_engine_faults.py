@@ -22,6 +22,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
+from infctl.domain.causes import is_external, is_unexplained
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import decode, encode
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Secret, StreamRecord
@@ -185,9 +186,28 @@ async def test_one_rank_of_the_real_engine_is_killed(cluster: Cluster) -> None:
         at_ms = time.time() * 1000
         rank.kill()
         notice = await wait_for_notice(cluster, before, 3.0)
+        assert is_external(notice.reason, notice.precedence)
         assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * MAX_GAP_S
         await cluster.nothing_left(before, SWEPT_S)
     assert response.gap_over(moment) < MAX_GAP_S
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["exception", "segmentation fault"])
+async def test_a_crash_of_the_real_engine_is_no_kill(cluster: Cluster, fault: str) -> None:
+    before = cluster.footprint("a")
+    if fault == "exception":  # a request that the gateway would refuse
+        endpoint = await cluster.read_record(cluster.keys.endpoint("a"), EndpointRecord)
+        secret = await cluster.read_record(cluster.keys.secret("a"), Secret)
+        request = {"input_ids": [5], "sampling_params": {"max_new_tokens": 2}, "token_ids_logprob": [10**9]}
+        async with aiohttp.ClientSession(headers={"authorization": f"Bearer {secret.api_key}"}) as http:
+            with contextlib.suppress(aiohttp.ClientError):
+                response = await http.post(f"{endpoint.url}/generate", json=request | {"return_logprob": True})
+                assert response.status != 400, await response.text()
+    else:
+        (await cluster.rank("a", 1)).send_signal(signal.SIGSEGV)
+    notice = await wait_for_notice(cluster, before, 30.0)
+    assert is_unexplained(notice.reason, notice.precedence), notice
 
 
 @pytest.mark.long
@@ -222,6 +242,7 @@ async def test_the_main_process_of_the_real_engine_is_killed(cluster: Cluster) -
         at_ms = time.time() * 1000
         main.kill()
         notice = await wait_for_notice(cluster, before, 3.0)
+        assert is_external(notice.reason, notice.precedence)
         assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * MAX_GAP_S
         await cluster.nothing_left(before, SWEPT_S)
     assert response.gap_over(moment) < MAX_GAP_S

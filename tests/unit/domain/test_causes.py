@@ -10,12 +10,15 @@ from infctl.domain.causes import (
     Cause,
     Evidence,
     Kind,
+    Precedence,
     Recovery,
     Routing,
     argument_error,
     classify,
     explains,
+    find_exception,
     parse_cause,
+    precedence,
     traits,
 )
 
@@ -140,3 +143,31 @@ def test_argument_error_only_at_startup(code: int | None, output: str, quoted: s
     assert argument_error(evidence) == quoted
     assert classify(evidence) is (Cause.ARGUMENTS_REFUSED if quoted else Cause.CRASH)
     assert classify(Evidence(exited=True, exit_code=code, output=output)) is Cause.CRASH
+
+
+ARGUMENTS = "server_args={'use_ray': False, 'custom_sigquit_handler': None}\n"
+PEER_LOST = "Scheduler hit an exception: Traceback (most recent call last):\nRuntimeError: Connection closed by peer\n"
+CHILD_KILLED = "Subprocess scheduler_0 (pid=7) crashed with exit code -9. Triggering SIGQUIT for cleanup...\n"
+CLEANUP = "SIGQUIT received. signum=None, frame=None. It usually means one child failed.\n"
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "expected"),
+    [
+        (-9, ARGUMENTS, Precedence.KILLED),
+        (-15, "", Precedence.KILLED),
+        (-9, PEER_LOST, Precedence.KILLED),
+        (None, CHILD_KILLED + CLEANUP, Precedence.KILLED),
+        (-11, "", Precedence.SIGNALLED),
+        (-9, CLEANUP + CHILD_KILLED, Precedence.FAILED),
+        (-9, "TokenizerManager hit an exception: " + CHECK, Precedence.FAILED),
+        (1, PEER_LOST, Precedence.FOLLOWED),
+    ],
+)
+def test_only_a_signal_from_outside_is_a_kill(code, output, expected):
+    assert precedence(code, output) is expected
+
+
+def test_the_first_exception_is_named():
+    assert find_exception("loading\n" + CHECK + CLEANUP + DEEPER).startswith("AssertionError: chunked_prefill_size")
+    assert find_exception(ARGUMENTS) == ""

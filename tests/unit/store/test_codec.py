@@ -54,6 +54,7 @@ def test_fields_of_a_later_version_survive_a_rewrite() -> None:
         "fenced": False,
         "created_at": "",
         "restarts": 0,
+        "external_restarts": 0,
         "colour": {"deep": [1, None]},
         "n": 7,
     }

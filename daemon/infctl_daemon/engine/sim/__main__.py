@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 
 from infctl_daemon.engine.sim.argv import parse
@@ -13,7 +14,10 @@ from infctl_daemon.runtime.memory import skip_ca_bundle
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="[%(asctime)s] %(message)s", stream=sys.stderr)
-    tree = Tree(parse(sys.argv[1:]))
+    options = parse(sys.argv[1:])
+    if options.fail_start_if and os.path.exists(options.fail_start_if):
+        raise ModuleNotFoundError("No module named 'sgl_kernel'")
+    tree = Tree(options)
     tree.start()
     # only after the forks: these load threads and a lot of memory
     if 0 in tree.options.ranks:

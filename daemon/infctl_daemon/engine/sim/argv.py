@@ -95,6 +95,8 @@ class Options:
     recite: bool = False
     plugin: str = "working"
     poison_token: int | None = None
+    poison_after: int = 0
+    fail_start_if: str = ""
     crash_above_running: int = 0
     idle_seconds: float = 0.25
     crash_delay: float = 0.2
@@ -247,6 +249,8 @@ def _parser() -> argparse.ArgumentParser:
     sim.add_argument("--sim-recite", action="store_true", help="answer 'Say exactly: TEXT' with TEXT")
     sim.add_argument("--sim-plugin", choices=PLUGIN_MODES, default="working", help="how the engine plugin behaves")
     sim.add_argument("--sim-poison-token", type=int, help="a prompt with this id crashes the engine")
+    sim.add_argument("--sim-poison-after", type=int, default=0, help="it does so only after this many output tokens")
+    sim.add_argument("--sim-fail-start-if", default="", metavar="FILE", help="an import fails while this file exists")
     sim.add_argument("--sim-crash-above-running", type=int, default=0, help="more running requests crash the engine")
     sim.add_argument("--sim-idle-seconds", type=float, default=0.25, help="loop interval of an idle scheduler")
     sim.add_argument("--sim-crash-delay", type=float, default=0.2, help="from a rank failure to the exit")
@@ -380,6 +384,8 @@ def parse(argv: Sequence[str]) -> Options:
         recite=args.sim_recite,
         plugin=args.sim_plugin,
         poison_token=args.sim_poison_token,
+        poison_after=args.sim_poison_after,
+        fail_start_if=args.sim_fail_start_if,
         crash_above_running=args.sim_crash_above_running,
         idle_seconds=args.sim_idle_seconds,
         crash_delay=args.sim_crash_delay,

@@ -111,7 +111,7 @@ class Main:
             self._scheduler_ended.set()
         # SGLang's own watchdog takes no notice of a code 0 either (0.5.23)
         if code and not self._leaving:
-            log.error("subprocess %s is gone", name)
+            log.error("Subprocess %s crashed with exit code %d.", name, code)
             asyncio.get_running_loop().call_later(self.options.crash_delay, self._crash, f"subprocess {name} is gone")
 
     def _crash(self, reason: str) -> None:

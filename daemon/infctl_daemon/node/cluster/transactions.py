@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,8 +23,8 @@ from infctl.domain.causes import explains, traits
 from infctl.domain.errors import LeaseLost, StoreFull, StoreUnavailable
 from infctl.domain.ids import launch_id
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Relation, Store, Target, TxnResult
-from infctl.store.codec import Record, decode, decode_stored, encode
-from infctl.store.fault_notice import event_of, launch_end_ops, withdrawal_ops
+from infctl.store.codec import BadRecord, Record, decode, decode_stored, encode
+from infctl.store.fault_notice import event_of, launch_end_ops, with_cause, withdrawal_ops
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
 from infctl.store.records.cluster import (
@@ -64,11 +65,16 @@ def _first_kv(txn: TxnResult, index: int) -> KeyValue | None:
     return txn.gets[index][0] if index < len(txn.gets) and txn.gets[index] else None
 
 
-def _count_launch(last: Generation | None, spec: GroupSpec) -> Generation:
+def _count_launch(last: Generation | None, spec: GroupSpec, ended: LaunchRecord | None) -> Generation:
     """Count one more launch of the group. The count starts again for a new group of the same name."""
     if last is None or spec.created_at not in ("", last.created_at):
         return Generation(generation=0, launch="", created_at=spec.created_at or now_text())
-    return msgspec.structs.replace(last, created_at=last.created_at or last.at, restarts=last.restarts + 1)
+    return msgspec.structs.replace(
+        last,
+        created_at=last.created_at or last.at,
+        restarts=last.restarts + 1,
+        external_restarts=last.external_restarts + (ended is not None and ended.is_external),
+    )
 
 
 class _Launched(Record, frozen=True, kw_only=True):
@@ -131,10 +137,15 @@ class GroupTransactions:
         is_unused = standby and (last is None or last.launch != standby)
         launch = standby if is_unused else launch_id(group, self._entropy(5))
         record = LaunchRecord(launch=launch, group=group, node=self._node, tp=spec.tp, started_at=now_text())
-        ops: list[Op] = [Delete(old.key) for old in (read.gets[1] if len(read.gets) > 1 else ())]
+        earlier = {old.key: old.value for old in (read.gets[1] if len(read.gets) > 1 else ())}
+        ended = None
+        if last is not None and (value := earlier.get(keys.group_launch(group, last.launch))):
+            with contextlib.suppress(BadRecord):  # it is deleted here
+                ended = decode(LaunchRecord, value)
+        ops: list[Op] = [Delete(old_key) for old_key in earlier]
         # an endpoint from a previous run may still be attached to that run's lease
         ops += [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
-        registered = self._encode_generation(_count_launch(last, spec), launch, generation)
+        registered = self._encode_generation(_count_launch(last, spec, ended), launch, generation)
         ops += [Put(key, registered), Put(keys.group_launch(group, launch), encode(record))]
         compares = [Compare.unchanged(key, kv.mod_revision if kv else 0), self._compare_lease(lease)]
         txn = await self._store.txn(compares, ops, [Get(key)], timeout=TXN_TIMEOUT)
@@ -336,7 +347,7 @@ class GroupTransactions:
             message=notice.evidence,
             fields={"launch": notice.launch, "caused_by": cause},
         )
-        record = msgspec.structs.replace(decode(LaunchRecord, launch_kv.value), ended_why=notice.reason)
+        record = with_cause(decode(LaunchRecord, launch_kv.value), notice)
         key = keys.fault(notice.group, notice.launch)
         launch_key = keys.group_launch(notice.group, notice.launch)
         txn = await self._store.txn(

@@ -208,7 +208,9 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     def _on_exit(self, launch: Launch, process: WatchedProcess) -> None:
         """Handle the exit of one process."""
         if (exited := exit_of(self._context, launch, process)) is not None:
-            self._post(ev.ProcessExited(launch.name, exited.pid, exited.title, exited.status, exited.cause))
+            self._post(
+                ev.ProcessExited(launch.name, exited.pid, exited.title, exited.status, exited.cause, exited.was_killed)
+            )
 
     def _end_watches(self) -> None:
         self._health = None

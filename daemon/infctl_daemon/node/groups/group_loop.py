@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 
-from infctl.domain.causes import Cause, traits
+from infctl.domain.causes import Cause, is_external, traits, was_killed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
 from infctl.domain.group.machine import Group, Phase, step
-from infctl.domain.group.restart import RestartPolicy, what_clears
+from infctl.domain.group.restart import MAX_SERVED_RETRY, RestartPolicy, what_clears
 from infctl.store.codec import encode
 from infctl.store.launch_forecast import LaunchTime
 from infctl.store.records.cluster import FaultNotice, GroupSpec, GroupStatus
@@ -47,6 +47,7 @@ def restart_policy(spec: GroupSpec) -> RestartPolicy:
         kill_deadline=spec.drain.kill_grace,
         count_in_a_row=True,
         retry_failed=restart.retry_failed,
+        max_retry=MAX_SERVED_RETRY,
     )
 
 
@@ -93,6 +94,8 @@ class GroupLoop:
         self._launch_seconds: float | None = None  # while it is ready
         self._published_seconds: float | None = None
         self.restarts = 0  # since this daemon started
+        self._failed_starts = 0  # in a row, all with this error:
+        self._start_error = ""
         self._deleted_launch = ""  # the last one of an earlier group with this name
         self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
         self._adoption_done = asyncio.Event()
@@ -161,6 +164,7 @@ class GroupLoop:
             self.since = now_text()
             self._time_launch(event, now)
             self._review_verdicts()
+            self._count_failed_starts()
         if self.state is not before:
             self._context.counters.record_step(before, event, self.state, now)
             self._log.debug("step", what=type(event).__name__, phase=self.state.phase)
@@ -184,6 +188,19 @@ class GroupLoop:
         if state.ready_at is not None:
             self._lookups.cancel()
             self._lookups.start(look_for_poison(self._context, lambda: self.state, self.post))
+
+    def _count_failed_starts(self) -> None:
+        state = self.state
+        launch = self.executor.launch
+        is_new_spec = state.phase is Phase.CLAIMING and state.wanted != state.running
+        if state.phase in (Phase.IDLE, Phase.READY) or is_new_spec:
+            self._failed_starts = 0
+            self._start_error = ""
+        has_failed = state.phase is Phase.ENDING and state.ready_at is None
+        if has_failed and not is_external(state.end_reason, launch.precedence if launch else 0):
+            error = (launch.exception if launch else "") or state.end_reason
+            self._failed_starts = self._failed_starts + 1 if error == self._start_error else 1
+            self._start_error = error
 
     def _count_restarts(self, before: Group, event: GroupEvent) -> None:
         has_launched = before.launch not in ("", self._deleted_launch)
@@ -235,7 +252,7 @@ class GroupLoop:
 
     def on_fault_notice(self, notice: FaultNotice) -> None:
         """Handle a new or corrected fault notice. The status repeats one from another host, which knows the cause."""
-        self.post(ev.FaultSeen(notice.launch, notice.reason))
+        self.post(ev.FaultSeen(notice.launch, notice.reason, was_killed(notice.reason, notice.precedence)))
         self._notice = notice if notice.by != f"node/{self._context.node}" else None
         self.publish_status()
 
@@ -291,6 +308,8 @@ class GroupLoop:
             pid=tree.main.pid if tree and tree.living else 0,
             processes=processes,
             restarts=self.restarts,
+            failed_starts=self._failed_starts,
+            start_error=self._start_error,
             reason=reason,
             message=stuck or self.hold_reason or message or self.executor.waiting_for or self._describe_old_address(),
             hint=hint,

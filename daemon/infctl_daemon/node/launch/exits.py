@@ -6,7 +6,16 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from infctl.domain.causes import Cause, Evidence, argument_error, child_failed, classify, precedence
+from infctl.domain.causes import (
+    Cause,
+    Evidence,
+    argument_error,
+    child_failed,
+    classify,
+    find_exception,
+    precedence,
+    was_killed,
+)
 from infctl.domain.redaction import redact
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import lifecycle
@@ -23,6 +32,7 @@ class ProcessExit:
     title: str
     status: str
     cause: Cause
+    was_killed: bool
 
 
 def exit_of(context: NodeContext, launch: Launch, process: WatchedProcess) -> ProcessExit | None:
@@ -44,11 +54,17 @@ def exit_of(context: NodeContext, launch: Launch, process: WatchedProcess) -> Pr
         launch.first_exit = process
         launch.precedence = precedence(code, evidence.output)
     cause = classify(evidence)
+    secrets = [launch.api_key, launch.admin_key]
+    is_kill = was_killed(cause, launch.precedence)
+    if is_first and evidence.starting and not is_kill:  # later, an exception might quote a prompt
+        launch.exception = redact(find_exception(evidence.output), secrets)
     if xid is not None:
         status += f" after Xid {xid}"
     elif cause is Cause.ARGUMENTS_REFUSED:
-        status += f": {redact(argument_error(evidence), [launch.api_key, launch.admin_key])}"
-    return ProcessExit(process.ident.pid, title, status, cause)
+        status += f": {redact(argument_error(evidence), secrets)}"
+    elif launch.exception:
+        status += f": {launch.exception}"
+    return ProcessExit(process.ident.pid, title, status, cause, is_kill)
 
 
 def _find_first_death(launch: Launch, noticed: WatchedProcess, output: str) -> WatchedProcess:

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from infctl.domain.causes import Cause, Kind, Precedence, Recovery, traits
+from infctl.domain.causes import Kind, Recovery, traits, was_killed
 from infctl.domain.errors import StoreError
 from infctl.domain.group.restart import MAX_RETRY, RestartPolicy
 from infctl.store.codec import BadRecord, decode
@@ -120,7 +119,7 @@ class FirstUse:
         if stage == "recheck":
             self._has_recheck_crashed = True
             return
-        self._may_be_accident |= reason == Cause.CRASH and _was_killed(launch)
+        self._may_be_accident |= was_killed(reason, launch.precedence)
         self._failures += 1
         if self._failures < FAILURES_TO_BLAME and not is_budget_spent:
             return
@@ -189,12 +188,6 @@ class FirstUse:
                 if spec and _hash_without_place(decode(GroupSpec, spec.value)) == _hash_without_place(launch.spec):
                     return True
         return False
-
-
-def _was_killed(launch: Launch) -> bool:
-    """Check for a signal from outside. SGLang kills its own processes too, and a bad kernel ends in SIGSEGV."""
-    code = launch.code_of(launch.first_exit) if launch.first_exit else None
-    return launch.precedence is Precedence.KILLED and code in (-signal.SIGKILL, -signal.SIGTERM)
 
 
 def _hash_without_place(spec: GroupSpec) -> str:

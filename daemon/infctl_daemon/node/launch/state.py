@@ -95,6 +95,7 @@ class Launch:
     ending: bool = False
     first_exit: WatchedProcess | None = None  # the process whose exit ended the launch
     precedence: Precedence = Precedence.UNKNOWN  # of that exit
+    exception: str = ""  # that ended its start
     starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start succeeds or fails
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
     recording: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -100,10 +100,23 @@ class Group:
     load: Load = Load()
     model: str = ""  # of its endpoint
     max_running: int = 1  # of its endpoint, which may be less than in its spec
+    external_restarts: int = 0  # those of `restarts` that say nothing about its template or hosts
+    has_external_end: bool = False  # the same for the restart that is due
+    failed_starts: int = 0  # the latest ones in a row that ended with `start_error`
+    start_error: str = ""
 
     @property
     def nodes(self) -> tuple[str, ...]:
         return tuple(host.node for host in self.hosts)
+
+    @property
+    def crashes(self) -> int:
+        """The last one counts before its restart, since only until then does `message` say why it exited."""
+        return self.restarts - self.external_restarts + self.has_just_crashed
+
+    @property
+    def has_just_crashed(self) -> bool:
+        return self.phase == Phase.BACKOFF and not self.has_external_end
 
     @property
     def is_starting(self) -> bool:
@@ -118,6 +131,7 @@ class ModelUse:
     running: int = 0
     waiting: int = 0
     idle_seconds: float = 0.0
+    tokens_left: int = 0  # the most of any answer, apart from those that began while its pool gave way
 
 
 @dataclass(frozen=True, slots=True)

@@ -127,11 +127,7 @@ def _regression_of(group: Group, symptom: str) -> Regression:
 
 
 def _count_restarts(group: Group, timers: Timers, period: Hashable) -> int:
-    restarts = group.restarts - timers.first(("restarts", period, group.name), group.restarts)
-    if group.phase == Phase.BACKOFF:
-        # a restart that is due counts already: only until then does the group's message say why it exited
-        restarts += 1
-    return restarts
+    return group.crashes - timers.first(("restarts", period, group.name), group.restarts - group.external_restarts)
 
 
 def _fails_more(new: Sample, old: Sample) -> bool:

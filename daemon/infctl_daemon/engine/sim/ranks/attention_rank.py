@@ -166,7 +166,11 @@ class AttentionRank:
         """What ends the real engine ends this one."""
         if not request.ids:
             raise RuntimeError("a prompt without tokens")
-        if self._options.poison_token is not None and self._options.poison_token in request.ids:
+        self._check_poison(request)
+
+    def _check_poison(self, request: Request) -> None:
+        token = self._options.poison_token
+        if token is not None and len(request.out) >= self._options.poison_after and token in request.ids:
             raise RuntimeError("a poisonous prompt")
 
     def make_room(self, new_tokens: int) -> None:
@@ -187,6 +191,9 @@ class AttentionRank:
         self.waiting.insert(position, request)
 
     def count_decode_step(self, size: int, seconds: float, tokens: int) -> None:
+        if self._options.poison_after:
+            for request in self.running:
+                self._check_poison(request)
         step_us = seconds * 1e6
         moments = (1, size, step_us, size * size, size * step_us, tokens)
         self._decode_moments = tuple(total + more for total, more in zip(self._decode_moments, moments, strict=True))
