@@ -20,6 +20,7 @@ from infctl.store.records.intents import Hold
 from infctl.store.stamp import ms_of
 
 _STARTING = ALIVE - {Phase.READY}
+MAX_FAILED_STARTS = 4  # with the same error; after three, the controller tries another host if there is one
 
 
 class LaunchTime(Record, frozen=True, kw_only=True):
@@ -82,6 +83,8 @@ def _forecast_wake_up(records: LaunchRecords, pool: PoolSpec) -> Forecast:
     if sleep.state == SleepState.NO_ROOM:
         return Forecast(Prospect.NONE, f"{name} {sleep.message}")
     message = "is waking up" if sleep.state == SleepState.ASLEEP else sleep.message
+    if sleep.start_error:
+        message += f" (its last start failed: {sleep.start_error})"
     return Forecast(Prospect.COMING, f"{name} {message}", capacity=capacity, delay=sleep.delay, is_wake_up=True)
 
 
@@ -122,12 +125,16 @@ def _judge_group(
         return prospect, f"is on node/{group.node}, whose daemon is not responding"
     if (status := records.group_status.get(group.name)) is None:
         return Prospect.COMING, "is starting"
+    keeps_failing = _count_failed_starts(records, pool, status) >= MAX_FAILED_STARTS
+    if (status.phase == Phase.FAILED or keeps_failing) and is_replaceable and _will_revert(records, pool, group):
+        return Prospect.COMING, "has failed, and its rollout will be reverted"
     if status.phase == Phase.FAILED:
-        if is_replaceable and _will_revert(records, pool, group):
-            return Prospect.COMING, "has failed, and its rollout will be reverted"
+        cause = status.start_error or status.reason
         if status.retry_at:
-            return Prospect.NONE, f"has failed ({status.reason}) and is tried again at {status.retry_at}"
-        return Prospect.NONE, f"has failed ({status.reason}) and is no longer restarted"
+            return Prospect.NONE, f"has failed ({cause}) and is tried again at {status.retry_at}"
+        return Prospect.NONE, f"has failed ({cause}) and is no longer restarted"
+    if keeps_failing:
+        return Prospect.NONE, f"keeps failing to start: {status.start_error}"
     if status.phase == Phase.READY and group.name not in draining:
         return Prospect.UNKNOWN, "is running, but cannot take the request"
     if status.reason == "stuck":
@@ -138,6 +145,14 @@ def _judge_group(
         return prospect, f"cannot start: {status.message}"
     # a drain without a hold is a restart
     return Prospect.COMING, "is starting" if status.phase in _STARTING else "is restarting"
+
+
+def _count_failed_starts(records: LaunchRecords, pool: PoolSpec, status: GroupStatus) -> int:
+    """Those from before the pool slept count once the same error has come again."""
+    pool_status = records.pool_status.get(pool.name)
+    if pool_status is None or pool_status.sleep.start_error != status.start_error:
+        return status.failed_starts
+    return status.failed_starts + pool_status.sleep.failed_starts
 
 
 def _can_create(records: LaunchRecords, pool: PoolSpec, role: str) -> bool:

@@ -231,3 +231,17 @@ def test_a_paused_rollout_wakes_nothing():
     cluster.add("chat", version="v2")
     assert not cluster.run(60).groups
     assert cluster.status.stable == "v1"
+
+
+def test_a_pool_wakes_on_a_host_that_backs_off():
+    cluster = SharedCluster(node("h1", 1), node("h2", 1))
+    cluster.add("a")
+    cluster.run(10).ask("a").run(IDLE + 100)
+    cluster.bad_hosts = {"h1"}
+    cluster.steady = {"a"}
+    assert [group.nodes for group in cluster.run(60).ready()] == [("h2",)]
+    cluster.steady = set()
+    cluster.bad_hosts = set()
+    cluster.drain_node("h2")
+    assert cluster.pools["a"].status.host_failures[0].backing_off
+    assert [group.nodes for group in cluster.run(60).ready()] == [("h1",)]

@@ -106,7 +106,7 @@ def _scale(rollout: Assessment, replicas: Replicas) -> RoleStatus:
     if replicas.spec is None or replicas.spec.autoscale is None or not status.sleep.wants_groups:
         return role_status
     inventory = rollout.context.inventory
-    placer = Placer(inventory, status.pool, replicas.role, status.target, replicas.spec, status.host_failures)
+    placer = Placer(inventory, status.pool, replicas.role, status.target, replicas.spec, status)
     load_seconds = measure_load_time(replicas, role_status.load_seconds, timers)
     steady = not (rollout.on_trial or rollout.has_old or rollout.is_waiting) and rollout.pool.spec.disruptions > 0
     desired = autoscale(rollout.pool, replicas, timers, placer.capacity, load_seconds=load_seconds, may_shrink=steady)

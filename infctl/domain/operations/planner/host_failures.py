@@ -1,6 +1,6 @@
 """Tells a bad host from a bad template by trying other hosts, and remembers where a template has failed.
 
-A host gets no group of that template during a back-off, and is the pool's last choice until the failure is forgotten.
+A host is the pool's last choice until the failure is forgotten. During a back-off it comes even after those.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ HOSTS_TO_SERVE_ON = 2  # fewer, because clients notice each try
 FIRST_BACKOFF = 300.0
 MAX_BACKOFF = 3600.0
 FORGET_AFTER = 4 * 3600.0
-SHARED_OUTAGE_WAIT = 2 * MAX_RETRY  # by then the daemons have tried five times where the groups are
+SHARED_OUTAGE_WAIT = 2 * MAX_RETRY  # by then the daemons have tried many times where the groups are
 SUSPECT_WAIT = 90.0  # for the verdict on a request, or else another try where the group is
 MAX_REMEMBERED = 100
 MAX_REASON_LENGTH = 500
@@ -42,7 +42,10 @@ def expire(status: PoolStatus, groups: Sequence[Group], context: Context) -> Poo
         group = by_name.get(failure.group)
         key = (status.pool, failure.template_hash, *failure.nodes, failure.count)
         age = context.timers.age("host failure", *key)
-        has_recovered = group is not None and group.ready and not failure.while_serving
+        there = (peer for peer in groups if (peer.nodes, peer.template_hash) == (failure.nodes, failure.template_hash))
+        ready_there = {peer.name for peer in there if peer.ready}
+        has_started = bool(ready_there - context.timers.first(("ready beside", key), ready_there))
+        has_recovered = (group.ready if group else has_started) and not failure.while_serving
         is_forgotten = group is None and age >= FORGET_AFTER
         if has_recovered or is_forgotten or failure.template_hash not in (status.target, status.stable):
             continue
@@ -98,7 +101,7 @@ def find_shared_outage(status: PoolStatus, groups: Sequence[Group], timers: Time
 def find_crashed_by_requests(status: PoolStatus, groups: Sequence[Group], suspects: int, timers: Timers) -> set[str]:
     """Return those of the failing groups that wait, because requests are suspected of crashing the pool's engines.
 
-    A trial may crash each launch before we see it ready, which looks like a group that cannot start.
+    Waiting requests may crash each launch before we see it ready, which looks like a group that cannot start.
     """
     excused = set()
     for group in groups:
@@ -150,7 +153,7 @@ def why_not_move(status: PoolStatus, group: Group, replicas: Replicas, inventory
     if len(failed_hosts) >= max(limit, len(working_hosts(status, group, replicas))) and not may_be_one_host:
         return f"it failed on {len(failed_hosts)} hosts"
     if spec := role_specs(status, group.template_hash).get(group.role):
-        placer = Placer(inventory, status.pool, group.role, group.template_hash, spec, failures)
+        placer = Placer(inventory, status.pool, group.role, group.template_hash, spec, status)
         if placer.capacity() or placer.capacity({peer.name for peer in replicas.groups}) >= replicas.wanted:
             return ""
     return "no other host is left to try"

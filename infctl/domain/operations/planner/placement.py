@@ -16,7 +16,7 @@ from itertools import islice
 
 from infctl.domain.operations.planner.cluster import Gpu, Group, Node, Weights
 from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_healthy, is_usable, visible_gpus
-from infctl.domain.operations.planner.spec import Host, HostFailure, Placement, RoleSpec
+from infctl.domain.operations.planner.spec import Host, HostFailure, Placement, PoolStatus, RoleSpec
 
 MAX_PER_NODE = 64  # groups of one role, unless `max_per_node` says otherwise
 MAX_REASONS = 20
@@ -48,7 +48,7 @@ def _split_model_name(model: str) -> frozenset[str]:
 
 
 def _find_backing_off(failures: Sequence[HostFailure], template_hash: str) -> dict[str, str]:
-    """Return the nodes that get no group of this template for now, each with the reason."""
+    """Return the nodes on which this template has lately failed, each with the reason."""
     failures = [failure for failure in failures if failure.template_hash == template_hash]
     counts = Counter(node for failure in failures for node in failure.nodes)
     reasons = {}
@@ -63,6 +63,16 @@ def _find_backing_off(failures: Sequence[HostFailure], template_hash: str) -> di
     return reasons
 
 
+def _is_looking_for_a_host(status: PoolStatus, template_hash: str) -> bool:
+    """Check whether back-offs exclude hosts. Otherwise they only put them last, since demand would go unserved.
+
+    A template that has never served must run out of hosts to fail. A failed group that is still there is retried by its
+    daemon, and must not be replaced on the same host.
+    """
+    has_failed_group = any(failure.group for failure in status.host_failures if failure.template_hash == template_hash)
+    return has_failed_group or template_hash != status.stable
+
+
 class Placer:
     """Places groups of `spec`. Where a method takes `gone`, it assumes that those groups have been removed."""
 
@@ -73,7 +83,7 @@ class Placer:
         role: str,
         template_hash: str,
         spec: RoleSpec,
-        failures: Sequence[HostFailure] = (),
+        status: PoolStatus | None = None,
     ) -> None:
         self._inventory = inventory
         self._pool = pool
@@ -85,8 +95,10 @@ class Placer:
         self.gpus_per_group = spec.template.ranks if spec.placement.use_gpus else 0
         self.gpus_per_host = self.gpus_per_group // self.hosts
         self._weights = inventory.weights.get((pool, template_hash, role), Weights())
+        failures = status.host_failures if status else ()
         self._suspects = {node for failure in failures for node in failure.nodes}
         self._backing_off = _find_backing_off(failures, template_hash)
+        self._excluded = self._backing_off if status and _is_looking_for_a_host(status, template_hash) else {}
         # the hosts of a group must agree on a model; None: each node may use any of its own
         self._models: Sequence[str | None] = [None]
         if self.hosts > 1 and self.gpus_per_host and len(inventory.models) > 1:
@@ -95,7 +107,7 @@ class Placer:
     def place(self, count: int, peers: Iterable[Group], preferred: Set[str] = _NOBODY) -> Iterator[Group]:
         """Add up to `count` groups to the inventory, away from `peers`, and on `preferred` nodes first."""
         peers = list(peers)
-        passes: list[Set[str]] = [self._suspects, _NOBODY] if self._suspects else [_NOBODY]
+        passes: list[Set[str]] = [self._suspects, self._backing_off.keys(), _NOBODY] if self._suspects else [_NOBODY]
         if preferred:
             passes.insert(0, self._suspects | (self._inventory.nodes.keys() - preferred))
         for avoided in passes:
@@ -266,7 +278,7 @@ class Placer:
 
     def _is_open(self, node: Node) -> bool:
         takes_groups = node.alive and not node.cordoned and not node.drained and not self._is_too_old(node)
-        is_avoided = node.name in self._backing_off or node.name in self._weights.obstacles
+        is_avoided = node.name in self._excluded or node.name in self._weights.obstacles
         return takes_groups and not is_avoided and matches(node, self._spec)
 
     def _is_too_old(self, node: Node) -> bool:
@@ -319,8 +331,8 @@ class Placer:
             return "its daemon is too old for images: upgrade it"
         if node.name in self._weights.obstacles:
             return self._weights.obstacles[node.name]
-        if node.name in self._backing_off:
-            return f"backing off, because {self._backing_off[node.name]}"
+        if node.name in self._excluded:
+            return f"backing off, because {self._excluded[node.name]}"
         if self._count_slots(node):
             same_model = " with the same GPU model" if len(self._models) > 1 else ""
             return f"has room, but a group needs {self.hosts} such nodes{same_model}"

@@ -184,4 +184,4 @@ class Relocation:
         pool, role = key
         status = self.statuses[pool]
         spec = role_specs(status, status.target)[role]
-        return Placer(self._inventory, pool, role, status.target, spec, status.host_failures)
+        return Placer(self._inventory, pool, role, status.target, spec, status)

@@ -26,6 +26,10 @@ RELEASE_SECONDS = 10.0  # for gateways to load the tokenizer and let the waiting
 DELAY_STEP = 10.0  # every gateway receives each change of a status
 SLOW_LOAD_RATIO = 3.0  # a load that takes this many times as long as the last gives way to a waiting pool
 SLOW_LOAD_SECONDS = 1200.0  # but not sooner, because a first compile on another host may take that long
+FAILED_STARTS_FOR_BACKOFF = 2  # one may be an accident
+FIRST_BACKOFF_SECONDS = 300.0  # or ten loads if that is longer: each try takes a healthy pool's GPUs for one
+BACKOFF_LOADS = 10
+MAX_BACKOFF_DOUBLINGS = 3  # a repair shows within an hour, unless loads are long
 _ASLEEP = "asleep until its next request"
 
 
@@ -56,6 +60,32 @@ class _Sleeper:
         self.until_asleep = max(rules.down_after for rules in self._rules) - self.idle_seconds
         self.sleep = self._decide_alone()
         self.stay_left = self._measure_stay_left()
+        self.is_backing_off = self._is_backing_off()
+
+    def _recall_failed_starts(self) -> tuple[int, str]:
+        """Return their number and error. A new template, a retry by an operator and a good start clear them."""
+        stored = self.pool.status
+        if stored is None or stored.target != self.status.target or stored.retries != self.pool.control.retries:
+            return 0, ""
+        return (0, "") if self._is_serving else (self.before.failed_starts, self.before.start_error)
+
+    def _is_backing_off(self) -> bool:
+        """Check whether it may take only free GPUs."""
+        count, _ = self._recall_failed_starts()
+        if count < FAILED_STARTS_FOR_BACKOFF:
+            return False
+        first = max(FIRST_BACKOFF_SECONDS, BACKOFF_LOADS * self._load_seconds)
+        backoff = first * 2.0 ** min(count - FAILED_STARTS_FOR_BACKOFF, MAX_BACKOFF_DOUBLINGS)
+        return self._timers.age("failed starts", self.name, count) < backoff
+
+    def conclude(self) -> Sleep:
+        """Return its next state. Its groups are removed when it falls asleep, so that state takes over their count."""
+        count, error = self._recall_failed_starts()
+        worst = max(self._staying, key=lambda group: group.failed_starts, default=None)
+        if self.before.wants_groups and not self.sleep.wants_groups and worst is not None and worst.failed_starts:
+            count += worst.failed_starts
+            error = worst.start_error
+        return replace(self.sleep, failed_starts=count, start_error=error)
 
     def _needs_trial(self) -> bool:
         """A new template runs once, so that its faults show now and not at some client's request."""
@@ -75,7 +105,7 @@ class _Sleeper:
         limit = max(SLOW_LOAD_SECONDS, SLOW_LOAD_RATIO * self._load_seconds)
         has_loaded_before = self._load_seconds > 0 and not self._is_untried  # or the load deadline ends a hang
         is_slow = has_loaded_before and self._timers.age("waking", self.name) > limit
-        return is_slow or any(group.phase == Phase.BACKOFF or group.restarts > 1 for group in self._staying)
+        return is_slow or any(group.has_just_crashed or group.crashes > 1 for group in self._staying)
 
     def _measure_idle_time(self) -> float:
         now = self._timers.now
@@ -135,9 +165,7 @@ class _Sleeper:
     def list_placers(self, inventory: Inventory) -> list[Placer]:
         status = self.status
         specs = history.role_specs(status, status.target).items()
-        placers = [
-            Placer(inventory, self.name, role, status.target, spec, status.host_failures) for role, spec in specs
-        ]
+        placers = [Placer(inventory, self.name, role, status.target, spec, status) for role, spec in specs]
         return sorted(placers, key=lambda placer: -placer.gpus_per_group)
 
 
@@ -147,7 +175,7 @@ def plan_sleep(pools: Sequence[Pool], cluster: Cluster, context: Context) -> dic
     sleepers = [_Sleeper(pool, cluster, context) for pool in pools]
     if sleepers:
         _Turns(sleepers, cluster, context).run()
-    return {sleeper.name: sleeper.sleep for sleeper in sleepers}
+    return {sleeper.name: sleeper.conclude() for sleeper in sleepers}
 
 
 class _Turns:
@@ -186,10 +214,13 @@ class _Turns:
                 self._waking.append(sleeper)
                 return Sleep(SleepState.WAKING)
             return replace(sleeper.sleep, message="waits for GPUs that are being freed")
-        if others := self._choose_others(sleeper):
+        if not sleeper.is_backing_off and (others := self._choose_others(sleeper)):
             return self._take_turn(sleeper, others)
         if not sleeper.is_wanted:
             return sleeper.asleep
+        if sleeper.is_backing_off:
+            message = f"keeps failing to start, so it takes no other pool's GPUs for now: {sleeper.before.start_error}"
+            return replace(sleeper.sleep, state=SleepState.NO_ROOM, message=message)
         emptied = self._free([other for other in self._sleepers if other.may_leave], self._expected_nodes)
         for placer in sleeper.list_placers(emptied):
             if not list(placer.place(1, ())):

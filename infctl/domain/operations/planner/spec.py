@@ -98,6 +98,7 @@ class Sleep:
     """Where a pool that scales to zero stands. It is stored as it is.
 
     Waiting pools wake in the order of their `turn`, in `delay` seconds or more. The nodes `pull_on` fetch its files.
+    `failed_starts` counts those of its earlier turns since it last served. The last ended with `start_error`.
     """
 
     state: str = SleepState.AWAKE
@@ -105,6 +106,8 @@ class Sleep:
     turn: int = 0
     delay: float = 0.0
     pull_on: tuple[str, ...] = ()
+    failed_starts: int = 0
+    start_error: str = ""
 
     @property
     def wants_groups(self) -> bool:

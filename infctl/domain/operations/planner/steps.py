@@ -170,8 +170,7 @@ class Steps:
         return len(replicas.new) + len(replicas.old) + leaving + self.outcomes[replicas.role].created
 
     def _placer(self, replicas: Replicas, template_hash: str, spec: RoleSpec) -> Placer:
-        failures = self._status.host_failures
-        return Placer(self._context.inventory, self._spec.name, replicas.role, template_hash, spec, failures)
+        return Placer(self._context.inventory, self._spec.name, replicas.role, template_hash, spec, self._status)
 
     def _maintain(self, replicas: Replicas) -> None:
         """Finish removals, fence the groups of lost nodes, and apply the settings that need no restart."""

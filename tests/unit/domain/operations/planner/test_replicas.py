@@ -236,6 +236,19 @@ def test_bad_host_backs_off():
     assert cluster.run(3600).status.state == "complete"
 
 
+def test_a_host_that_backs_off_is_used_if_no_other_is_left():
+    cluster = running(role(1), "ab")
+    (first,) = cluster.ready()[0].nodes
+    cluster.bad_hosts = {first}
+    cluster.set_group(cluster.ready()[0].name, ready=False, phase="failed")
+    (second,) = cluster.run(60).ready()[0].nodes
+    assert second != first and cluster.status.host_failures[0].backing_off
+    cluster.bad_hosts = set()
+    cluster.drain_node(second)
+    assert [group.nodes for group in cluster.run(60).ready()] == [(first,)]
+    assert not cluster.status.host_failures
+
+
 def test_a_template_that_works_nowhere_tries_more_hosts_after_an_hour():
     cluster = ModelCluster(*(node(name) for name in "abcdef"))
     cluster.apply("broken", role(1))
