@@ -1,89 +1,52 @@
-"""A request that crashes every engine is identified after a few crashes, and all other requests complete."""
-
-from __future__ import annotations
-
-from dataclasses import dataclass, field
+"""However a request crashes engines and however often it is sent, it is refused after a few crashes."""
 
 import hypothesis.strategies as st
 from hypothesis import given
 
 from infctl.domain.request.poison import (
-    MARKS_FOR_ISOLATION,
-    MARKS_FOR_TRIAL,
+    MARKS_FOR_REFUSAL,
+    MAX_REFUSAL_SECONDS,
     UNMARKED,
-    Engine,
-    Run,
     Suspect,
-    blame,
-    find_barred,
-    is_cleared,
+    add_crash,
+    choose_refusal_seconds,
 )
 
-ANSWER_TOKENS = 40
-RESTART_TURNS = 30
+
+def count_crashes(runs):
+    """Each run has the tokens that an engine generates before it crashes, and whether the client then starts again."""
+    suspect = UNMARKED
+    tokens = 0
+    for crashes, (generated, starts_again) in enumerate(runs, start=1):
+        tokens += generated
+        suspect = add_crash(suspect, f"launch {crashes}", "group", generated=generated, tokens=tokens)
+        if suspect.marks >= MARKS_FOR_REFUSAL:
+            return crashes
+        if starts_again:
+            tokens = 0
+            suspect = Suspect(suspect.launches, suspect.marks)
+    return None
 
 
-@dataclass
-class Worker:
-    """`streams`: the tokens that each has generated here; those in `trial` are suspected."""
-
-    name: str
-    ready_at: int = 0
-    streams: dict[int, int] = field(default_factory=dict)
-    trial: set[int] = field(default_factory=set)
+@given(st.lists(st.tuples(st.integers(0, 1), st.booleans()), min_size=2))
+def test_crashes_in_the_prefill_end_after_two(runs):
+    assert count_crashes(runs) == 2
 
 
-@given(st.integers(1, 60), st.integers(1, 4), st.integers(0, 25), st.randoms(use_true_random=False), st.integers(0, 20))
-def test_only_poison_is_condemned_and_after_few_crashes(streams, workers, kills_after, random, latecomers):
-    """`kills_after`: the tokens that it generates on each engine before the crash."""
-    poison = random.randrange(streams)
-    suspects = dict.fromkeys(range(streams + latecomers), UNMARKED)
-    committed = dict.fromkeys(suspects, 0)
-    fleet = [Worker(str(number)) for number in range(workers)]
-    waiting = list(range(streams))
-    arriving = list(range(streams, streams + latecomers))
-    crashes = 0
-    condemned = []
-    for turn in range(20_000):
-        if arriving and turn % 7 == 3:
-            waiting.append(arriving.pop())
-        ready = [worker for worker in fleet if worker.ready_at <= turn]
-        reserved = {suspect.group for suspect in suspects.values() if suspect.marks >= MARKS_FOR_ISOLATION}
-        untried = sum(suspect.marks >= MARKS_FOR_TRIAL for suspect in suspects.values())
-        for stream in list(waiting):
-            engines = [
-                Engine(w.name, "", True, not w.streams, w.name in reserved, [suspects[s].marks for s in w.trial])
-                for w in ready
-            ]
-            barred = find_barred(suspects[stream], engines, untried, "", is_coming=ready != fleet)
-            if free := [worker for worker in ready if worker.name not in barred]:
-                worker = min(free, key=lambda worker: len(worker.streams))
-                worker.streams[stream] = 0
-                waiting.remove(stream)
-                if suspects[stream].marks >= MARKS_FOR_TRIAL:
-                    worker.trial.add(stream)
-        for worker in ready:
-            if worker.streams.get(poison, -1) >= kills_after:
-                crashes += 1
-                assert crashes <= 2 or workers == 1 or len(ready) > 1, "a suspect has crashed the last ready group"
-                for stream, tokens in worker.streams.items():
-                    run = Run(suspects[stream], tokens, committed[stream], stream in worker.trial)
-                    marks, is_guilty = blame(run, load=len(worker.streams), on_trial=len(worker.trial))
-                    suspects[stream] = UNMARKED if is_guilty else Suspect(marks, tokens, worker.name)
-                    (condemned if is_guilty else waiting).append(stream)
-                worker.streams = {}
-                worker.trial = set()
-                worker.ready_at = turn + RESTART_TURNS
-            for stream in list(worker.streams):
-                worker.streams[stream] += 1
-                committed[stream] += 1
-                if stream in worker.trial and is_cleared(worker.streams[stream], suspects[stream].tokens):
-                    worker.trial.discard(stream)
-                    suspects[stream] = Suspect(1, suspects[stream].tokens)
-                if committed[stream] >= ANSWER_TOKENS and stream != poison:
-                    del worker.streams[stream], suspects[stream]
-                    worker.trial.discard(stream)
-        if condemned and len(suspects) == 1:
-            break
-    assert condemned == list(suspects) == [poison]
-    assert crashes <= (5 if kills_after else 4)
+@given(st.lists(st.tuples(st.integers(0, 500), st.booleans()), min_size=4))
+def test_any_crashes_end_after_four(runs):
+    assert count_crashes(runs) <= 4
+
+
+@given(st.integers(2, 5000), st.integers(8, 5000))
+def test_steady_stream_is_not_suspected_after_two_crashes(first, second):
+    suspect = add_crash(UNMARKED, "a", "group", generated=first, tokens=first)
+    assert not suspect.marks
+    assert not add_crash(suspect, "b", "group", generated=second, tokens=first + second).marks
+
+
+@given(st.integers(2, 10_000), st.booleans())
+def test_each_refusal_is_longer(marks, is_poison):
+    seconds = choose_refusal_seconds(marks, is_poison=is_poison)
+    assert seconds >= 600
+    assert choose_refusal_seconds(marks + 1, is_poison=is_poison) == min(2 * seconds, MAX_REFUSAL_SECONDS)

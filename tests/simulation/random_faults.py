@@ -15,7 +15,7 @@ from tests.simulation.system import clocks, kernel, network
 from tests.soak.faults import ETCD, Injector
 from tests.soak.judge import Judge, update_spans
 from tests.soak.leaks import LeakCheck
-from tests.soak.pauses import MAX_PAUSE_SECONDS, find_outages
+from tests.soak.pauses import MAX_PAUSE_SECONDS, find_outages, find_shortages
 from tests.soak.run import Soak
 from tests.soak.schedule import LONG_LOSS_SECONDS, LONGEST_SECONDS, ONLY_SIMULATED, SHORTEST_SECONDS, Fault, Kind
 from tests.soak.settings import GATEWAYS, NODES, PLAIN_POOL, POOLS, SLEEPING_POOLS, RequestStore, Settings
@@ -96,14 +96,12 @@ class SimulatedJudge(Judge):
             return
         for pause in exchange.pauses:
             outages = [outage.extend() for outage in find_outages(exchange, pause, self._timeline)]
+            outages += [shortage.extend() for shortage in find_shortages(exchange, self._timeline)]
             seconds = pause.measure_uncovered(outages + self._without_room[exchange.pool]) - exchange.generation_seconds
             if seconds <= MAX_PAUSE_SECONDS:
                 continue
             outcome = f"it waited for {seconds:.1f} s while a ready group had room"
-            if exchange.marks:  # the scenario `two-kills` is the expected failure for this
-                self._report.log(f"KNOWN FAULT, a suspect of crashes waits: {self._describe(exchange, outcome)}")
-            else:
-                self._add_problem(exchange, outcome)
+            self._add_problem(exchange, outcome)
 
 
 class SimulatedLeakCheck(LeakCheck):

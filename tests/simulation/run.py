@@ -53,7 +53,7 @@ def _run_random_faults(folder: Path, seed: int) -> tuple[list[str], str]:
 def _read_timeline(folder: Path) -> list[str]:
     """Merge the faults and problems with the daemons' events, by the clock of whoever logged them."""
     lines = [line for line in (folder / "soak.log").read_text().splitlines() if line[2:3] == ":"]
-    lines = [f"{line[:8]} {line[17:]}" for line in lines if line[17:].startswith(("begin", "end", "PROBLEM", "KNOWN"))]
+    lines = [f"{line[:8]} {line[17:]}" for line in lines if line[17:].startswith(("begin", "end", "PROBLEM"))]
     for path in sorted(folder.glob("logs/*.log")):
         for line in path.read_text().splitlines():
             entry = json.loads(line) if line.startswith('{"') else {}

@@ -22,10 +22,6 @@ def compare(name, folder):
     return infctl, control
 
 
-def fails(reason):
-    return pytest.mark.xfail(reason=reason, raises=AssertionError)
-
-
 @pytest.mark.parametrize(
     "name",
     [
@@ -36,8 +32,8 @@ def fails(reason):
         "hung-store",
         "lost-history",
         "wrong-clocks",
-        pytest.param("two-kills", marks=fails("a suspect of two kills stays away from the last ready group")),
-        pytest.param("poison", marks=fails("the request is replayed on the last ready group")),
+        "two-kills",
+        "poison",
     ],
 )
 def test_clients_notice_no_error(tmp_path, name):

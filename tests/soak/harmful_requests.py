@@ -14,8 +14,8 @@ from tests.soak.timeline import Span
 from tests.soak.verdict import DISCONNECTED
 from tests.soak.workload import Mode, make_plain_cases, make_poison
 
-MAX_POISON_CRASHES = 4  # by docs/concepts/crashes.md, for one that gets no token
-UNSTORED_CRASHES = 2  # by the same page, for each gateway that is killed with the request
+MAX_POISON_CRASHES = 2  # by docs/concepts/crashes.md, for one that gets no token
+UNSTORED_CRASHES = 1  # for each gateway that is killed with the request, before it could store its mark
 POISON_REFUSALS = 5  # enough to reach most gateway processes
 OVERLOAD_CLIENTS = 2 * CRASH_ABOVE_RUNNING + 8  # too many for both replicas
 OVERLOAD_SECONDS = 20.0  # for several restarts
@@ -36,7 +36,7 @@ async def _record_crashes(context: ClientContext, kind: Kind, pool: str, message
         timeline = context.report.timeline
         now = Span(context.report.now())
         for node in NODES:
-            # ADR 7: "Without etcd there are no fault notices, so nothing is marked." Nor are there without a daemon.
+            # Without etcd or the daemon there is no fault notice, so nothing is marked.
             has_notice = not timeline.find(ETCD_OUTAGES, now) and not timeline.find(DAEMON_FAULTS, now, [node])
             for launch in cluster.search_engine_logs(pool, message, [node]) - earlier:
                 crashes.setdefault(launch, has_notice)

@@ -122,7 +122,6 @@ class Judge:
         losses = [line for line in lines if line["event"] in ("stream.migrating", "stream.failed")]
         exchange.lost_launches = sorted({line.get("launch", "") for line in losses})
         suspicions = [line for line in lines if line["event"] == "stream.suspected"]
-        exchange.suspected_of = sorted({launch for line in suspicions for launch in line["launches"]})
         exchange.marks = max((line["marks"] for line in suspicions), default=0)
         pause = measure_pause(exchange, self._timeline)
         report.longest_pause = max(report.longest_pause, pause)

@@ -21,18 +21,18 @@ def find_outages(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Sp
     return obstacles
 
 
+def find_shortages(exchange: Exchange, timeline: Timeline) -> list[Span]:
+    """Return the times in which a likely cause of a crash had no group but the last ready one."""
+    return timeline.shortages[exchange.pool] if exchange.marks or exchange.action is Action.POISON else []
+
+
 def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Span]:
     """Return the times in which a fault kept this request from its next event."""
     obstacles = find_outages(exchange, pause, timeline)
     # A request without a token may have caused the stall, so it stays, like one that cannot move.
     if not exchange.can_continue or pause.start < exchange.first_token_at:
         obstacles += [fault for fault in timeline.find(STALLS, pause) if fault.has_hit(exchange.pool)]
-    # A suspect of two crashes waits for its trial, and stays away from the last ready group.
-    if timeline.count_crashes(exchange) >= 2 or exchange.action is Action.POISON:
-        obstacles += timeline.shortages[exchange.pool]
-        if exchange.marks >= 3 or exchange.action is Action.POISON:  # a trial without other suspects needs etcd
-            obstacles += timeline.find(ETCD_OUTAGES, pause)
-        obstacles += timeline.find([Kind.POISON], pause, [exchange.pool])
+    obstacles += find_shortages(exchange, timeline)
     obstacles += timeline.find([Kind.OVERLOAD], pause, [exchange.pool])
     return [obstacle.extend() for obstacle in obstacles]
 

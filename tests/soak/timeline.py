@@ -65,8 +65,8 @@ class Exchange(Span):
 
     `earlier` is the request whose stream, stored response or idempotency key it names. `journal` is the mode of a
     resumable stream. `pauses` are the times without an event, and `absences` those between two connections.
-    `lost_launches` are those that it had to leave, according to its gateways' logs. By the same logs, it or an
-    earlier copy of it is `suspected_of` crashing some, and it had so many `marks`.
+    `lost_launches` are those that it had to leave, according to its gateways' logs. By the same logs, it got so
+    many `marks` as a likely cause of crashes.
     """
 
     name: str = ""
@@ -89,7 +89,6 @@ class Exchange(Span):
     absences: list[Span] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
     lost_launches: list[str] = field(default_factory=list)
-    suspected_of: list[str] = field(default_factory=list)
     marks: int = 0
     error: str = ""
     message: str = ""
@@ -133,8 +132,3 @@ class Timeline:
         """Count how often a fault took the launch on which the request ran."""
         launches = {launch for fault in self.find(tuple(Kind), exchange) for launch in fault.launches}
         return sum(launch in launches for launch in exchange.lost_launches)
-
-    def count_crashes(self, exchange: Exchange) -> int:
-        """Also count those while it was being moved there, and those of earlier copies, whose marks it gets."""
-        launches = {launch for fault in self.injections for launch in fault.launches}
-        return len(launches & {*exchange.lost_launches, *exchange.suspected_of})

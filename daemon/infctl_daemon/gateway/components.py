@@ -80,7 +80,7 @@ from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slice_request import SliceSender
 from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 from infctl_daemon.gateway.scheduler.slots import Slots
-from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.scheduler.turns import Turns
 from infctl_daemon.gateway.scheduler.verdict_store import TTL_SECONDS, VerdictStore
 from infctl_daemon.gateway.server.launch_queue import LaunchQueue
@@ -95,11 +95,9 @@ from infctl_daemon.gateway.server.routes import ClientRoutes
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
-from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.access_log import AccessLog
 from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
-from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
 from infctl_daemon.gateway.telemetry.publishing import PublishWatcher
 from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
@@ -235,7 +233,7 @@ class Components:
         )
         self.records = RecordPublisher(
             context=context, table=self.table, journal=self.journal, etcd_writer=self.etcd_writer,
-            token_log=self.token_log, leases=leases, get_crash_marks=self._held_against,
+            token_log=self.token_log, leases=leases,
         )  # fmt: skip
         self.renewal = JournalRenewal(
             context=context, store=self.request_store, requests=self.requests, lease=leases.expiring,
@@ -287,7 +285,7 @@ class Components:
         self._build_crash_handling()
         conversations = Conversations(context, table)
         self._turns = Turns(context, table, conversations, slot_queue)
-        router = Router(table, self._trials, self.requests, registry, slot_queue, conversations)
+        router = Router(table, self._suspects, self.requests, registry, slot_queue, conversations)
         sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
         self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
@@ -321,7 +319,6 @@ class Components:
         self.load = LoadReport(
             context, table, registry, self.detector.prefills, pairs.unpaired, conversations, moves.count_left
         )
-        self._poison = PoisonReport(context=context, trials=self._trials)
         self._probes = RolloutProbes(
             context=context,
             table=table,
@@ -333,11 +330,11 @@ class Components:
         table.on_fault = self._on_fault
         table.on_endpoint = self._on_endpoint
         # Telemetry comes first: the others forget a stream when it closes.
-        registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
+        registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
-        registry.observers += [self._trials, self.dispatcher, self._probes, conversations, moves]
+        registry.observers += [self._suspects, self.dispatcher, self._probes, conversations, moves]
 
     def _build_crash_handling(self) -> None:
         context = self.context
@@ -351,8 +348,8 @@ class Components:
         limits = VerdictStore(*etcd, context.keys.load_limits, LoadLimitRecord)
         history = CrashHistory(requests, launches)
         load_limits = LoadLimits(context, table, launches, history, limits, self.records, self.admission.wake)
-        self._trials = Trials(context, table, launches, history)
-        self.replays = ReplayQueue(context, self.registry, self.records, self._trials, load_limits.on_crash)
+        self._suspects = Suspects(context, table, launches, history)
+        self.replays = ReplayQueue(context, self.registry, self._suspects, load_limits.on_crash)
         self._crash_handling = launches, lease, requests, limits, load_limits
 
     def _make_tracer(self) -> Tracer | None:
@@ -406,7 +403,7 @@ class Components:
         self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle, bounds.header_bytes)
 
         self.restorer = Restorer(
-            context=context, registry=registry, requests=requests, dispatcher=self.dispatcher, replays=self.replays,
+            context=context, registry=registry, requests=requests, dispatcher=self.dispatcher,
             token_log=self.token_log, variants=self.variants, rpc=self.rpc,
         )  # fmt: skip
         self.takeover = Takeover(
@@ -478,7 +475,7 @@ class Components:
         self.status = GatewayStatus(
             context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,
             breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
-            clients=auth.limiter, load=self.load, aborts=aborts, usage=usage, poison=self._poison,
+            clients=auth.limiter, load=self.load, aborts=aborts, usage=usage,
             etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,
             demand=demand,
         )  # fmt: skip
@@ -514,9 +511,6 @@ class Components:
         """Write the records of running streams again, because the store may no longer have them."""
         for stream in self.registry.streams.values():
             self.records.state_changed(stream)
-
-    def _held_against(self, stream: Stream) -> tuple[int, int]:
-        return self.replays.get_crash_marks(stream)
 
     def _on_endpoint(self, record: EndpointRecord) -> None:
         self._conversation_moves.endpoint_changed(record)

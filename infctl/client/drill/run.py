@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 from infctl.client.drill.child_process import ChildProcess, run_child
@@ -19,7 +19,6 @@ from infctl.client.drill.injector import FaultInjector
 from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.kv_store import left_in_store
 from infctl.client.drill.leftovers import KV_TOKENS, find_surviving_processes, wait_until_idle
-from infctl.client.drill.load_limits import lift_load_limits, read_load_limits
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.observer import Observer
 from infctl.client.local.plan import DRILL_KEY
@@ -72,7 +71,6 @@ class DrillRun:
         for fault in self._faults:
             self._injector.select_target(fault, inventory)
         await self._doctor.start()
-        initial_limits = await read_load_limits(self._target)
         epoch = time.time()
         self._began = time.monotonic()
         await self._observer.start()
@@ -80,7 +78,6 @@ class DrillRun:
         try:
             initial_launches = dict(self._endpoints.launches)
             ready_after, stopped, interrupted = await self._run_load_and_faults(initial_launches)
-            await self._lift_load_limits(initial_limits)
             observations = await self._collect_observations(inventory, initial_launches, ready_after, stopped)
         finally:
             await self._doctor.stop()
@@ -150,13 +147,6 @@ class DrillRun:
             with contextlib.suppress(InfctlError):  # missing results fail the verdict
                 await load_generator.until(self._load_ended, REST_S + 10.0, "the clients did not finish")
         return ready_after, stopped, interrupted
-
-    async def _lift_load_limits(self, initial_limits: Collection[str]) -> None:
-        try:
-            for name in await lift_load_limits(self._target, initial_limits, self._injector.expected):
-                self._mark(f"taken back: verdict/{name}, a load limit that the drill caused")
-        except InfctlError as error:  # the report must still be written
-            self._on_progress(f"a load limit may remain (infctl get verdicts): {error.message}")
 
     async def _start_load(self, load_generator: ChildProcess) -> None:
         traffic = self._drill.traffic

@@ -29,7 +29,7 @@ from infctl.domain.engine.settings import ASSUMED_MAX_RUNNING, DEFAULT_MAX_QUEUE
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.gpu.sample import NodeSample
 
-ONLY_REPLICA_ATTEMPTS = 10  # a poison request uses up to five before it is known
+ONLY_REPLICA_ATTEMPTS = 10  # several poison requests may come before one is refused
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 CPU_ENV = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO}
 _CPU_TOKENS = "32768"

@@ -170,7 +170,7 @@ class AttemptBroken:
 class LaunchLost:
     """A fault notice (FAULT) or a stall (FROZEN) takes the stream off `launch`.
 
-    `spends`: it counts against the migration limit, unless another request is blamed for the crash (R8).
+    `spends`: it counts against the migration limit. It is false only in recordings of releases up to 0.4.0.
     """
 
     launch: str
@@ -181,7 +181,7 @@ class LaunchLost:
 
 @value
 class Condemned:
-    """The request crashes engines and was alone on the last one (R8), or it outlasted the hang deadline (R6).
+    """The request may crash engines (R8), or it outlasted the hang deadline (R6).
 
     Unless that `is_proven`, its client may send it again.
     """

@@ -1,171 +1,89 @@
-"""Identifies a request that crashes engines, without failing the requests that ran beside it (R8).
+"""Decides what an unexplained crash says about the requests that were in it (R8, ADR 37). Pure.
 
-A stream gets a *mark* for each unexplained crash of its engine. With one mark it resumes normally, since most crashes
-are unrelated to requests (ADR 7). With two it is tried in a small cohort, with three as the only suspect, and with four
-on an engine that runs nothing else. Only a crash there makes it poison (ADR 29).
+A request gets a mark each time that it is a likely cause. With one it is a suspect, and with two it is refused.
 
-Invariant: a request that always crashes its engine within a trial is found by the fifth crash, and by the fourth if it
-does so before its second token.
+Invariant: a request that crashes engines in its prefill is refused after two crashes, and any other after four.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from math import isqrt
-from typing import NamedTuple
+from collections.abc import Container
+from dataclasses import dataclass, replace
 
-MIN_COHORT_SIZE = 8  # or the square root of the number of suspects, which balances cohorts and solo runs
-MARKS_FOR_TRIAL = 2
-MARKS_FOR_SOLO_TRIAL = 3
-MARKS_FOR_ISOLATION = 4
-MAX_WAIT_SECONDS = 1200.0  # for a trial; twice the start of a 1 T model
-PROOF_TOKENS = 8  # tokens required beyond the previous run
-SLOT_SECONDS = 0.5  # seconds; a gateway's report reaches its peers in half of that
-MAX_SLOTS = 8  # further gateways share slots, to bound the wait
-MAX_RUN_TOKENS = 64  # cap on the previous run's length, since others wait for their trial
+MARKS_FOR_REFUSAL = 2
+PROOF_TOKENS = 8  # a replay goes on where the crash was, so a crash that its content causes recurs within a few steps
+UNLUCKY_CRASHES = 2  # a long answer may be in so many by chance
+MAX_LAUNCHES = 16  # by then the refusal has reached its longest
+MAX_RIVALS = 7  # if more requests start at once, their number is a likelier cause than one of them
+DOUBTFUL_REFUSAL_SECONDS = 600.0  # one load of a large model; it may hit an innocent request
+FIRST_REFUSAL_SECONDS = 3600.0  # outlasts most clients' retries
+MAX_REFUSAL_SECONDS = 86_400.0  # an engine may be repaired without a new template
 
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """A stream's `marks` for the crashes of `launches`. The last one, in `group`, came after `tokens` tokens there."""
+    """A request was in the crashes of `launches`. The last was in `group`, when its answer had so many `tokens`.
 
+    `rivals` counts the other likely causes of the crash that gave it its first mark.
+    """
+
+    launches: tuple[str, ...] = ()
     marks: int = 0
     tokens: int = 0
     group: str = ""
-    launches: tuple[str, ...] = ()
+    rivals: int = 0
+
+    def has_passed(self, tokens: int) -> bool:
+        """Check whether an answer of this length has got past the place of the last crash."""
+        return tokens >= self.tokens + PROOF_TOKENS
+
+    def is_suspected(self, tokens: int) -> bool:
+        return self.marks > 0 and not self.has_passed(tokens)
+
+    def without(self, explained: Container[str]) -> Suspect:
+        """Drop the crashes for which another request has been refused."""
+        if self.marks >= MARKS_FOR_REFUSAL:
+            return self
+        launches = tuple(launch for launch in self.launches if launch not in explained)
+        is_last_explained = launches[-1:] != self.launches[-1:]
+        return replace(self, launches=launches, marks=0 if is_last_explained else self.marks)
 
 
 UNMARKED = Suspect()
 
 
-class Run(NamedTuple):
-    """A stream on an engine that has crashed. It had `generated` so many of its `committed` tokens there."""
-
-    suspect: Suspect
-    generated: int
-    committed: int
-    is_on_trial: bool
-    was_killed: bool = False  # the engine was, from outside
-
-    @property
-    def is_likely_victim(self) -> bool:
-        """Whether it was making progress until somebody ended its engine."""
-        return self.was_killed and self.generated > 1
-
-    def is_likely_cause(self, on_trial: int) -> bool:
-        """Check that it has never got past its prefill, and that no other suspect or kill explains the crash."""
-        return self.committed <= 1 and not self.was_killed and (self.is_on_trial or not on_trial)
-
-
-class Engine(NamedTuple):
-    """`trials` has the marks of the streams on trial there. `is_reserved`: a suspect waits to run there alone."""
-
-    launch: str
-    role: str
-    is_ready: bool
-    is_idle: bool
-    is_reserved: bool
-    trials: Sequence[int]
-
-
 @dataclass(frozen=True, slots=True)
 class PoisonCounts:
-    """Recent requests that were on two engines that crashed and did not finish, and the others that finished since."""
+    """Requests that were lately refused for crashes, and the others that have finished since."""
 
     suspects: int = 0
     finished: int = 0
 
 
-def blame(run: Run, *, load: int, on_trial: int) -> tuple[int, bool]:
-    """Return a stream's marks after an unexplained crash, and whether it is poison.
-
-    The engine had `load` streams of all gateways, of which so many were `on_trial`.
-    """
-    marks = run.suspect.marks
-    if on_trial and not run.is_on_trial and is_cleared(run.generated, run.suspect.tokens):
-        return marks, False
-    if run.is_likely_victim and marks >= MARKS_FOR_TRIAL:
-        return marks, False
-    if run.is_on_trial and on_trial == 1:
-        return max(marks + 1, MARKS_FOR_ISOLATION), marks >= MARKS_FOR_ISOLATION and load == 1
-    if marks and run.committed <= 1:  # it has never got past its prefill, so it is a likely cause and quickly tried
-        return max(marks + 1, MARKS_FOR_SOLO_TRIAL), False
-    return marks + 1, False
+def has_just_started(generated: int) -> bool:
+    """Check whether a request with so many tokens from its engine has no decode step behind it."""
+    return generated <= 1
 
 
-def find_barred(suspect: Suspect, engines: Sequence[Engine], suspects: int, role: str, *, is_coming: bool) -> list[str]:
-    """Return the launches of its model to which a stream must not go.
-
-    `role` is that of the engine that crashed under it, if known. `is_coming`: another group is starting.
-    """
-    protected = _find_protected(engines, is_coming=is_coming)
-    # after a long run between two crashes, only the second speaks against it
-    has_run_long = suspect.marks == MARKS_FOR_TRIAL and is_cleared(suspect.tokens, MAX_RUN_TOKENS)
-    is_risky = suspect.marks >= MARKS_FOR_TRIAL and not has_run_long
-    # Any new launch is idle at first, but other gateways keep away only from a reserved one. If one of their requests
-    # arrives with the suspect, the crash proves nothing.
-    reserved = [engine for engine in engines if engine.is_reserved and engine.is_ready and engine.role == role]
-    needs_reserved = any(engine.is_idle for engine in reserved) if reserved else is_coming and bool(role)
-
-    def is_barred(engine: Engine) -> bool:
-        if not may_join(suspect.marks, engine.trials, suspects):
-            return True
-        if engine.launch in protected:
-            return is_risky
-        if suspect.marks >= MARKS_FOR_ISOLATION:
-            is_alone = engine.is_idle and (engine.is_reserved or not needs_reserved)
-            return not is_alone and role in ("", engine.role)
-        return engine.is_reserved and engine.is_idle
-
-    return [engine.launch for engine in engines if is_barred(engine)]
+def add_crash(before: Suspect, launch: str, group: str, *, generated: int, tokens: int) -> Suspect:
+    """Return the evidence after a crash. That engine had `generated` so many of the answer's `tokens`."""
+    if launch in before.launches:
+        return replace(before, tokens=tokens)
+    launches = (*before.launches, launch)[-MAX_LAUNCHES:]
+    has_passed = before.has_passed(tokens)
+    marks = 0
+    if has_just_started(generated) or (before.launches and not has_passed):
+        marks = 1 if has_passed else before.marks + 1
+    marks = max(marks, len(launches) - UNLUCKY_CRASHES)
+    return Suspect(launches, marks, tokens, group, before.rivals)
 
 
-def _find_protected(engines: Sequence[Engine], *, is_coming: bool) -> set[str]:
-    """Return the last ready launch of each role that no trial endangers, if suspects have or will have another."""
-    protected = set()
-    for role in {engine.role for engine in engines}:
-        ready = [engine for engine in engines if engine.is_ready and engine.role == role]
-        untried = [engine for engine in ready if not engine.trials]
-        safe = [engine for engine in untried if not (engine.is_reserved and engine.is_idle)] or untried[:1]
-        if len(safe) == 1 and (len(ready) > 1 or is_coming):
-            protected.add(safe[0].launch)
-    return protected
+def is_poison(suspect: Suspect, refused: int) -> bool:
+    """Check whether a request stands out as the cause of its last crash, after which so many were `refused`."""
+    is_doubtful = suspect.marks == MARKS_FOR_REFUSAL and suspect.rivals > MAX_RIVALS
+    return suspect.marks >= MARKS_FOR_REFUSAL and refused == 1 and not is_doubtful
 
 
-def may_join(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
-    """Check whether a stream may join a worker whose streams on trial have the given marks.
-
-    `suspects` counts all streams that need a trial.
-    """
-    others = tuple(on_trial)
-    if max(others, default=0) >= MARKS_FOR_ISOLATION:
-        return False
-    if marks < MARKS_FOR_TRIAL or not others:
-        return True
-    return (
-        marks < MARKS_FOR_SOLO_TRIAL
-        and max(others) < MARKS_FOR_SOLO_TRIAL
-        and len(others) < max(MIN_COHORT_SIZE, isqrt(suspects))
-    )
-
-
-def trial_delay(now: float, number: int, gateways: int) -> float:
-    """Return the seconds until gateway `number` (from 0) may start trials; 0.0 means now.
-
-    Gateways take turns, so that each knows the others' trials when it picks a worker. `now` is wall-clock time, which
-    must agree between gateways to a fraction of a slot.
-    """
-    slots = min(gateways, MAX_SLOTS)
-    if slots <= 1:
-        return 0.0
-    since = (now / SLOT_SECONDS - number % slots) % slots
-    return 0.0 if since < 0.5 else (slots - since) * SLOT_SECONDS
-
-
-def is_cleared(generated: int, generated_before: int) -> bool:
-    """Check whether a stream on trial has produced enough more tokens than in its crashed run to be cleared.
-
-    It resumes where that run ended, so a content-dependent crash recurs soon.
-    """
-    return generated >= min(generated_before, MAX_RUN_TOKENS) + PROOF_TOKENS
+def choose_refusal_seconds(marks: int, *, is_poison: bool) -> float:
+    first = FIRST_REFUSAL_SECONDS if is_poison else DOUBTFUL_REFUSAL_SECONDS
+    return min(MAX_REFUSAL_SECONDS, first * 2.0 ** min(marks - MARKS_FOR_REFUSAL, MAX_LAUNCHES))

@@ -1,4 +1,4 @@
-"""Decides how many requests a group gets once crashes have followed load (ADR 29). Pure."""
+"""Decides how many requests a group gets once crashes have followed load (ADR 37). Pure."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ END_FACTOR = 1.5  # of the load that crashed; gateways round their shares down, 
 
 
 class Crash(NamedTuple):
-    """`launch` exited for no known reason while it had `load` requests. `was_killed`: by a signal."""
+    """`launch` exited for no known reason while it had `load` requests."""
 
     launch: str
     at: float
     load: int
     is_out_of_memory: bool = False
-    was_killed: bool = False
 
 
 def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: int = 0) -> list[Crash]:
@@ -42,26 +41,15 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
         return []
     if limit and crashes[-1].load >= NEAR_LIMIT * limit:
         return [crashes[-1]]
-    candidates = list(filter(follows_load, _without_explained_kills(crashes)))
+    candidates = list(filter(follows_load, crashes))
     for needed, evidence in (
         (MIN_MEMORY_CRASHES, [crash for crash in candidates if crash.is_out_of_memory]),
         (MIN_CRASHES, [crash for crash in candidates if crash.load >= MIN_LOAD]),
-        (MIN_LIGHT_CRASHES, [crash for crash in candidates if not crash.was_killed]),
+        (MIN_LIGHT_CRASHES, candidates),
     ):
         if crashes[-1] in evidence and len(evidence) >= max(needed, CRASHED_SHARE * groups):
             return evidence
     return []
-
-
-def _without_explained_kills(crashes: Sequence[Crash]) -> list[Crash]:
-    """Whoever kills an engine that has few requests may have killed the busy ones before it, too."""
-    remaining: list[Crash] = []
-    for crash in crashes:
-        if crash.was_killed and crash.load < MIN_LOAD:
-            remaining = [earlier for earlier in remaining if not earlier.was_killed]
-        else:
-            remaining.append(crash)
-    return remaining
 
 
 def lower_limit(crash_load: int, sustained: int) -> int:

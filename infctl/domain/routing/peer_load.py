@@ -26,38 +26,32 @@ class Recovery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PeerReport:
-    """A gateway's load by launch, received at `at` (monotonic seconds).
-
-    `trials` holds the marks of its poison suspects by launch. Both include launches that just ended.
-    """
+    """A gateway's load by launch, received at `at` (monotonic seconds). It includes those that just crashed."""
 
     at: float
     load: Mapping[str, int]
-    trials: Mapping[str, Sequence[int]] = field(default_factory=dict)
     demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
     preparing: Mapping[str, int] = field(default_factory=dict)  # the part of `load` that is still being prepared
     recoveries: Sequence[Recovery] = ()
-    reserved_groups: Sequence[str] = ()
+    tokens_left: Mapping[str, int] = field(default_factory=dict)  # by model, as in `ModelUse`
 
 
 @dataclass(frozen=True, slots=True)
 class PeerLoad:
-    """This gateway is `number` of `gateways` live ones (0: unknown).
+    """This gateway is one of `gateways` live ones (0: unknown).
 
-    `load` and `trials` are the peers' totals; `busy` counts the peers that have any load.
+    `load` has the peers' totals; `busy` counts the peers that have any load.
     """
 
     gateways: int = 0
-    number: int = 0
     busy: int = 0
     load: Mapping[str, int] = field(default_factory=dict)
-    trials: Mapping[str, Sequence[int]] = field(default_factory=dict)
     demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
     preparing: Mapping[str, Sequence[int]] = field(default_factory=dict)  # by launch, for each peer that has any
     recoveries: frozenset[Recovery] = frozenset()
-    reserved_groups: frozenset[str] = frozenset()
+    tokens_left: Mapping[str, int] = field(default_factory=dict)  # by model, the most of any peer
 
 
 ALONE = PeerLoad()
@@ -67,28 +61,23 @@ def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float
     fresh = {name: report for name, report in reports.items() if now - report.at <= STALE_SECONDS}
     if own_name not in fresh:
         return ALONE
-    number = sorted(fresh).index(own_name)
     del fresh[own_name]
     load: Counter[str] = Counter()
     queued: Counter[str] = Counter()
-    trials: dict[str, list[int]] = defaultdict(list)
+    tokens_left: Counter[str] = Counter()
     demands: dict[str, list[Demand]] = defaultdict(list)
     preparing: dict[str, list[int]] = defaultdict(list)
     for report in fresh.values():
         load.update({launch: count for launch, count in report.load.items() if count > 0})
         queued.update(report.queued)
-        for launch, marks in report.trials.items():
-            trials[launch] += marks
+        tokens_left |= Counter(report.tokens_left)
         for model, of_model in report.demands.items():
             demands[model] += of_model
         for launch, count in report.preparing.items():
             preparing[launch].append(count)
     busy = sum(any(report.load.values()) for report in fresh.values())
     recoveries = frozenset(recovery for report in fresh.values() for recovery in report.recoveries)
-    reserved = frozenset(group for report in fresh.values() for group in report.reserved_groups)
-    return PeerLoad(
-        1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued, dict(preparing), recoveries, reserved
-    )
+    return PeerLoad(1 + len(fresh), busy, load, dict(demands), queued, dict(preparing), recoveries, tokens_left)
 
 
 def share(capacity: int, gateways: int) -> int:

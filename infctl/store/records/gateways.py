@@ -90,10 +90,9 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     # every change of an endpoint up to this revision is in the gateway's routing table
     endpoints_revision: int = 0
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
-    # by launch: the crash count of each poison suspect on trial there, now or when it ended (R8)
-    trials: dict[str, list[int]] = msgspec.field(default_factory=dict)
+    trials: dict[str, list[int]] = msgspec.field(default_factory=dict)  # only releases up to 0.4.0 fill it
     crash_loads: dict[str, int] = msgspec.field(default_factory=dict)  # its streams on launches that have just ended
-    reserved_groups: list[str] = msgspec.field(default_factory=list)  # while idle, they are kept for a suspect's trial
+    reserved_groups: list[str] = msgspec.field(default_factory=list)  # only release 0.4.0 fills it
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     avoided: dict[str, str] = msgspec.field(default_factory=dict)  # ready launches that it does not choose, and why
     conversations: list[ConversationReport] = msgspec.field(default_factory=list)  # changed since its last record

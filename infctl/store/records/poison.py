@@ -1,11 +1,11 @@
-"""What gateways have learnt from crashes: which requests cause them, and which load (ADR 29)."""
+"""What gateways have learnt from crashes: which requests cause them, and which load (ADR 37)."""
 
 from __future__ import annotations
 
 import contextlib
 
 from infctl.store.codec import Record
-from infctl.store.stamp import ms_of
+from infctl.store.stamp import ms_of, text_of
 
 
 class CrashVerdict(Record, frozen=True, kw_only=True):
@@ -29,7 +29,7 @@ class CrashVerdict(Record, frozen=True, kw_only=True):
 class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     """`tools/crashes/requests/<digest>`: a suspect, whose `marks` pass to a request that is sent again.
 
-    `is_refused`: it has crashed an engine on which nothing else ran. `stream` and `principal` say who sent it last.
+    `is_refused`: it is poison, and not just one of several likely causes. `stream` and `principal` say who sent it.
     """
 
     digest: str
@@ -40,6 +40,13 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     output_tokens: int = 0
     stream: str = ""
     principal: str = ""
+    rivals: int = 0
+    refused_until: str = ""  # release 0.4.0 refused a poison request until its record expired
+
+    def find_refusal_end(self, now_ms: float) -> str:
+        """Return until when the request is refused, or "" if it is not."""
+        end = self.refused_until or (self.expires_at if self.is_refused else "")
+        return end if end > text_of(now_ms) else ""
 
 
 class LoadLimitRecord(CrashVerdict, frozen=True, kw_only=True):

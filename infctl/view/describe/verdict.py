@@ -18,6 +18,8 @@ def describe(ctx: PageContext, name: str) -> Page:
     page.fact("Expires", clock(record.expires_at, ctx.now))
     page.fact("Crashed launches", *record.launches)
     if isinstance(record, PoisonRecord):
+        if record.refused_until:
+            page.fact("Refused until", clock(record.refused_until, ctx.now))
         page.fact("Last stream", record.stream)
     if record.group:
         page.step("See how the engine crashed:", "infctl describe", f"group/{record.group}")

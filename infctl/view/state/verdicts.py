@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from infctl.domain.request.poison import MARKS_FOR_ISOLATION
+from infctl.domain.request.poison import MARKS_FOR_REFUSAL
 from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
+from infctl.store.stamp import now_ms
 from infctl.view.state.snapshot import Snapshot
 
 
@@ -21,7 +22,7 @@ class Verdict:
 def list_verdicts(snapshot: Snapshot) -> dict[str, Verdict]:
     verdicts = {name: _describe_limit(name, limit) for name, limit in snapshot.load_limits.items()}
     for name, request in snapshot.poison_requests.items():
-        if request.is_refused or request.marks >= MARKS_FOR_ISOLATION:
+        if request.is_refused or request.marks >= MARKS_FOR_REFUSAL:
             verdicts[name] = _describe_request(name, request)
     return dict(sorted(verdicts.items()))
 
@@ -30,9 +31,10 @@ def _describe_request(name: str, request: PoisonRecord) -> Verdict:
     sender = f" from {request.principal}" if request.principal else ""
     subject = f"a request{sender} for {request.model} with {request.prompt_tokens} prompt tokens"
     hint = f"once the engine is fixed, run infctl delete verdict/{name}"
-    if request.is_refused:
-        return Verdict("Refused", request, f"{subject} is refused, because it crashes engines", hint)
-    return Verdict("Isolated", request, f"{subject} runs only on an idle engine, because it may crash it", hint)
+    if not request.find_refusal_end(now_ms()):
+        return Verdict("Isolated", request, f"{subject} avoids the last ready group, because it may crash it", hint)
+    why = "it crashes engines" if request.is_refused else "it is one of several that may crash engines"
+    return Verdict("Refused", request, f"{subject} is refused, because {why}", hint)
 
 
 def _describe_limit(name: str, limit: LoadLimitRecord) -> Verdict:

@@ -4,11 +4,13 @@ import asyncio
 import hashlib
 import json
 import signal
+import time
 
 import aiohttp
 import pytest
 import pytest_asyncio
 
+from infctl.domain.operations.planner.sleep import FIRST_BACKOFF_SECONDS
 from infctl.store.records.controller import PoolStatus
 from infctl_daemon.gateway.server.launch_queue import UNKNOWN_SECONDS
 from tests.support.clients.stream_client import until
@@ -149,3 +151,80 @@ async def test_a_request_for_a_sleeping_pool_outlasts_an_etcd_outage(tmp_path):
             cluster.etcd.thaw()
         await answer
         assert status == 504 and "etcd is unreachable" in text
+
+
+async def share_one_host(cluster):
+    """Leave `a` asleep and `b` awake."""
+    for model in "ab":
+        await deploy(cluster, model, "--min", "0", "--min-stay", "1s", "--sim-steps-per-turn", "8")
+    await assert_served(cluster, "b")
+    assert await state_of(cluster, "a") == "asleep"
+
+
+@pytest.mark.simulated
+async def test_a_pool_that_gives_way_serves_what_ends_sooner(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster:
+        await share_one_host(cluster)
+        other_url, _ = await cluster.spawn_gateway("gw2", "gw2")
+        began = time.monotonic()
+        long_answer = asyncio.create_task(assert_served(cluster, "b", 1200))  # a minute
+        await asyncio.sleep(5)
+        other_model = asyncio.create_task(assert_served(cluster, "a"))
+        await wait_for_state(cluster, "b", "yielding")
+        longer_answer = asyncio.create_task(assert_served(cluster, "b", 1500))
+        cluster.url = other_url  # which has no long answer of its own
+        while time.monotonic() < began + 50:
+            async with asyncio.timeout(2):
+                await assert_served(cluster, "b", 16)
+            await asyncio.sleep(3)
+        await long_answer
+        async with asyncio.timeout(30):
+            await other_model
+        await longer_answer
+
+
+@pytest.mark.simulated
+async def test_failed_starts_are_remembered_across_sleeps(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster:
+        await share_one_host(cluster)
+        broken = tmp_path / "broken"
+        await deploy(cluster, "a", "--sim-steps-per-turn", "8", "--sim-fail-start-if", str(broken))
+        await assert_served(cluster, "b")
+        broken.touch()
+
+        async with asyncio.timeout(60):
+            (status, text), _ = await asyncio.gather(ask(cluster, "a"), keep_busy(cluster, "b", 30))
+        assert status == 503 and "ModuleNotFoundError" in text
+        assert "ModuleNotFoundError" in (await cluster.cli("describe", "pool/a"))[1]
+        await assert_served(cluster, "b")
+        for _ in range(5):
+            assert (await ask(cluster, "a"))[0] == 503
+            async with asyncio.timeout(2):
+                await assert_served(cluster, "b")
+            await asyncio.sleep(10)
+
+        broken.unlink()
+        await asyncio.sleep(FIRST_BACKOFF_SECONDS)
+        await assert_served(cluster, "a")
+
+
+@pytest.mark.simulated
+async def test_a_start_that_keeps_failing_fails_its_waiting_requests(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster:
+        broken = tmp_path / "broken"
+        await deploy(cluster, "a", "--min", "0", "--idle", "2s", "--sim-fail-start-if", str(broken))
+        await wait_for_state(cluster, "a", "asleep")
+        broken.touch()
+        await asyncio.sleep(10)
+        async with asyncio.timeout(40):
+            status, text = await ask(cluster, "a")
+        assert status == 503 and "keeps failing to start: ModuleNotFoundError" in text
+        description = (await cluster.cli("describe", "pool/a"))[1]
+        assert "ModuleNotFoundError" in description and "expected to serve" not in description
+
+
+async def keep_busy(cluster, model, seconds):
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        await assert_served(cluster, model)
+        await asyncio.sleep(1)

@@ -165,18 +165,11 @@ async def test_poison_spares_others_and_is_remembered(tmp_path):
     async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
         expected = await watch(cluster.url, body(tokens=80))
         streams = await start_streams(cluster, 10, 80)
-        first_try = asyncio.create_task(watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450))
-
-        async def has_crashed_twice():
-            return len(await cluster.faults()) >= 2
-
-        await until(has_crashed_twice, 200, "two crashes")
-        first_try.cancel()  # as a client does that times out and tries again
-        for _ in range(2):
+        for error_type in ("unavailable", "poison", "poison"):
             guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
-            assert guilty.error["type"] == "poison"
+            assert guilty.error["type"] == error_type
         assert_whole(await streams, expected)
-        assert len(await cluster.faults()) <= 4
+        assert len(await cluster.faults()) == 2
         assert "Traceback" not in cluster.log("gateway"), "the last try ended without an attempt"
 
 
@@ -185,22 +178,19 @@ async def test_poison_copies_fail_together(tmp_path):
     async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
         expected = await watch(cluster.url, body(tokens=80))
         streams = await start_streams(cluster, 4, 80)
-        for count in (6, 1):
+        for count, error_type in ((6, "unavailable"), (6, "poison"), (1, "poison")):
             copies = await asyncio.gather(*(watch(cluster.url, body(prompt=[5, POISON, 6])) for _ in range(count)))
-            assert {copy.error["type"] for copy in copies} == {"poison"}
+            assert {copy.error["type"] for copy in copies} == {error_type}
         assert_whole(await streams, expected)
 
 
 @pytest.mark.simulated
-async def test_poison_after_unrelated_crash(tmp_path):
-    """The others have one mark more than the poison request, and must not be blamed for it."""
-    async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
-        expected = await watch(cluster.url, body(tokens=80))
-        streams = await start_streams(cluster, 4, 80)
-        await kill_engine(cluster)
-        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
+async def test_suspect_waits_for_the_second_group(tmp_path):
+    """The launch takes longer than a stream would look for a worker."""
+    async with one_group(tmp_path, "--sim-poison-token", str(POISON), groups=("a", "b"), delay=45) as cluster:
+        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), group="a", timeout=450)
         assert guilty.error["type"] == "poison"
-        assert_whole(await streams, expected)
+        assert [notice.group for notice in await cluster.faults()] == ["a", "a"]
 
 
 @pytest.mark.simulated

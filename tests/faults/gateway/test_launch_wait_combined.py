@@ -76,8 +76,10 @@ async def test_standby_with_deadline_and_poison(tmp_path):
         await kill_engine(cluster)
         hurried = await post(cluster.url, "/v1/completions", body(tokens=5), {"x-infctl-deadline": "7"})
         assert "too near" not in hurried.text
-        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
-        assert guilty.error["type"] == "poison"
+        await asyncio.sleep(1)  # or the streams that are being replayed would be likely causes too
+        for error_type in ("unavailable", "poison"):
+            guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
+            assert guilty.error["type"] == error_type
         assert_whole(await streams, expected)
 
 

@@ -269,4 +269,4 @@ async def test_a_long_prompt_whose_slices_crash_engines_is_found(tmp_path):
     async with moving(tmp_path, "--sim-poison-token=79") as moves:
         seen = await watch(moves.cluster.url, body([79, *new_prompt()]))
         assert seen.error["type"] == "poison"
-        assert len(await moves.cluster.faults()) == 4
+        assert len(await moves.cluster.faults()) == 2

@@ -1,9 +1,9 @@
-"""A request that crashes every engine is found and then refused, while the others complete."""
+"""A request that crashes engines costs few of them and is then refused, while the others complete."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import signal
 from pathlib import Path
 
 import pytest
@@ -48,7 +48,7 @@ async def test_poison_request_fails_alone(tmp_path: Path) -> None:
             assert (await watch(url, BAD_REQUEST)).error["type"] == "poison"
         assert len(await cluster.faults()) == len(faults), "it crashes nothing once it is known"
     assert guilty.error and guilty.error["type"] == "poison" and guilty.error["retryable"] is False
-    assert len(faults) <= 4, "few engines had to end for it"
+    assert len(faults) == 2 and faults[0].group == faults[1].group, "the other group was spared"
     for stream in streams:
         assert stream.error is None and stream.broken == [] and stream.done
         assert stream.ids == expected.ids
@@ -73,17 +73,18 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         other, _ = await cluster.spawn_gateway("gw2", "gw2")
 
         async def resend():
-            for crashes, url in ((2, cluster.url), (3, other)):
-                await cluster.healthy("a", "b")
-                attempt = asyncio.create_task(watch(url, BAD_REQUEST, timeout=200))
-                await wait_for_crashes(cluster, crashes)
-                await asyncio.sleep(1)  # half of the shortest restart delay
-                attempt.cancel()
-            while (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] != "poison":  # noqa: ASYNC110
+            attempt = asyncio.create_task(watch(cluster.url, BAD_REQUEST, timeout=200))
+            await wait_for_crashes(cluster, 1)
+            await asyncio.sleep(1)  # half of the shortest restart delay
+            attempt.cancel()
+            retry = await watch(other, BAD_REQUEST)
+            assert (retry.status, retry.error["retryable"]) == (503, True)
+            assert "does not go to the last ready group" in retry.error["message"]
+            while (await watch(other, BAD_REQUEST, timeout=200)).error["type"] != "poison":  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
 
         client = asyncio.create_task(resend())
-        await wait_for_crashes(cluster, 3)
+        await wait_for_crashes(cluster, 1)
         while not client.done():
             assert (await watch(cluster.url, body(tokens=4))).error is None, "the last ready group is spared"
         await client
@@ -98,81 +99,86 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         await until(routes, 30, "the new gateway has a group")
         assert refused.digest in (await watch(newcomer, BAD_REQUEST)).error["message"]
         await wait_until_clean(cluster)
-        assert len(await cluster.faults()) == 4
+        assert len(await cluster.faults()) == 2
 
         code, _, errors = await cluster.cli("delete", f"verdict/{refused.digest}", "--yes")
         assert code == 0, errors
         cleared = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
-        await wait_for_crashes(cluster, 5)
+        await wait_for_crashes(cluster, 3)
         cleared.cancel()
 
 
 @pytest.mark.simulated
-async def test_only_replica_outlasts_two_poison_requests(tmp_path):
-    """Their eight crashes are more than the restart budget allows. The second crashes it only once per try."""
+async def test_only_replica_outlasts_three_poison_requests(tmp_path):
+    """Their six crashes are more than the restart budget allows. Each try costs one, as it would without infctl."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}
     async with running(tmp_path, ("a",), tp=1, sim=SIM, restart=restart) as cluster:
-        assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "poison"
-        await cluster.healthy("a")
-        for crashes, expected in enumerate(("unavailable", "unavailable", "unavailable", "poison"), start=5):
-            assert (await watch(cluster.url, body(prompt=[5, POISON, 7]), timeout=200)).error["type"] == expected
-            await cluster.healthy("a")
-            assert len(await cluster.faults()) == crashes
+        for number in range(3):
+            for expected, crashes in (("unavailable", 1), ("poison", 2), ("poison", 2)):
+                assert (await watch(cluster.url, body(prompt=[5, POISON, 6 + number]))).error["type"] == expected
+                await cluster.healthy("a")
+                assert len(await cluster.faults()) == 2 * number + crashes
         assert (await watch(cluster.url, body(tokens=4))).error is None
         await wait_for_finding(cluster, "poison", may_be_over=True)
         await wait_until_clean(cluster)
 
 
 @pytest.mark.simulated
-async def test_suspect_waits_for_the_group_that_it_has_failed(tmp_path):
-    """Its third crash uses up one group's restart budget. A fourth on the other would fail the whole pool."""
-    restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1}
-    async with running(tmp_path, tp=1, sim=SIM, restart=restart) as cluster:
-        assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "poison"
-        crashes = Counter(notice.group for notice in await cluster.faults())
-        assert sorted(crashes.values()) == [1, 3]
-
-
-@pytest.mark.simulated
-async def test_suspect_is_not_tried_while_etcd_is_down(tmp_path):
+async def test_suspect_is_not_sent_to_the_last_group_while_etcd_is_down(tmp_path):
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
         first_try = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
-        await until(lambda: "stream.suspected" in cluster.log("gateway"), 60, "two crashes")
+        await until(lambda: "stream.suspected" in cluster.log("gateway"), 60, "a crash")
         first_try.cancel()
         await cluster.healthy("a", "b")
         cluster.etcd.freeze()
         await until(lambda: "watch.interrupted" in cluster.log("gateway"), 60, "the gateway misses etcd")
-        second_try = asyncio.create_task(watch(cluster.url, BAD_REQUEST, timeout=200))
-        for group in ("a", "b", "a"):
-            seen = await watch(cluster.url, body(tokens=10), group=group)
-            assert seen.done and seen.error is None
+        for _ in range(2):
+            assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "unavailable"
+            assert (await watch(cluster.url, body(tokens=10))).error is None
         cluster.etcd.thaw()
-        assert (await second_try).error["type"] == "poison"
 
 
 @pytest.mark.simulated
-async def test_request_that_hangs_engines_is_refused_in_the_end(tmp_path):
+async def test_request_that_crashes_engines_late_in_its_answer_is_bounded(tmp_path):
+    async with running(tmp_path, ("a", "b", "c"), tp=1, sim=(*SIM, "--sim-poison-after", "100")) as cluster:
+        request = body(prompt=[5, POISON, 6], tokens=1000)
+        for _ in range(3):
+            assert (await watch(cluster.url, request, timeout=200)).error["type"] == "poison"
+        assert len(await cluster.faults()) == 4
+
+
+@pytest.mark.simulated
+async def test_innocent_requests_of_a_crash_are_served(tmp_path):
+    """All of them are in their prefill beside the poison request."""
+    async with running(tmp_path, tp=1, sim=(*SIM, "--sim-prefill-rate", "500")) as cluster:
+        requests = [body(prompt=[20 + number] * 300, tokens=20) for number in range(5)]
+        innocent = asyncio.gather(*(watch(cluster.url, request, group="a", timeout=200) for request in requests))
+        guilty = await watch(cluster.url, BAD_REQUEST, group="a", timeout=200)
+        assert guilty.error["type"] == "poison"
+        assert [seen.error for seen in await innocent] == [None] * 5
+        assert [notice.group for notice in await cluster.faults()] == ["a", "a"]
+
+
+@pytest.mark.simulated
+async def test_suspect_that_finishes_leaves_no_record(tmp_path):
+    async with running(tmp_path, tp=1, sim=("--sim-prefill-rate", "100")) as cluster:
+        stream = asyncio.create_task(watch(cluster.url, body(prompt=[5] * 100, tokens=20), group="a"))
+        await asyncio.sleep(0.5)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert (await stream).error is None
+        assert "stream.suspected" in cluster.log("gateway")
+        await asyncio.sleep(1)
+        assert not (await cluster.store.range(cluster.keys.poison_requests)).kvs
+
+
+@pytest.mark.simulated
+async def test_request_that_hangs_engines_is_refused_the_second_time(tmp_path):
     sim = ("--sim-prefill-rate", "20", "--chunked-prefill-size", "-1")
     health = {"hangSeconds": 14, "warmup": False}
     async with running(tmp_path, ("a",), tp=1, sim=sim, health=health, **FAST_RESTART) as cluster:
         request = body(prompt=[5] * 2000)
-        for hangs in range(1, 5):
+        for hangs in (1, 2):
             assert (await watch(cluster.url, request)).error["type"] == "poison"
             await wait_for_crashes(cluster, hangs)
             await cluster.healthy("a")
         assert "is refused until" in (await watch(cluster.url, request)).error["message"]
-
-
-@pytest.mark.simulated
-async def test_stream_whose_engines_are_killed_is_not_poison(tmp_path):
-    async with running(tmp_path, ("a",), tp=1, sim=("--sim-decode-seconds", "0.2"), **FAST_RESTART) as cluster:
-        seen = Seen()
-        stream = asyncio.create_task(watch(cluster.url, body(tokens=500), seen, timeout=200))
-        for kills in range(1, 5):
-            goal = len(seen.ids) + 3
-            await until(lambda goal=goal: len(seen.ids) >= goal, 60, "the stream runs")
-            (await cluster.rank("a", 0)).kill()
-            await wait_for_crashes(cluster, kills)
-        await stream
-        assert (seen.error["type"], seen.error["retryable"]) == ("unavailable", True)
-        assert await list_refused(cluster) == []

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records.cluster import StreamRecord
-from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.network.net import free_ports
 
@@ -136,22 +136,3 @@ async def test_two_gateways_share_an_engine_queue(gateways: TwoGateways) -> None
 async def know_gateways(gateways: TwoGateways, count: int) -> bool:
     statuses = [await gateways.cluster.get(admin + "/v1/status") for admin in gateways.admins]
     return all(status["gateways"] == count for status in statuses)
-
-
-async def test_crash_marks_survive_a_takeover(gateways: TwoGateways) -> None:
-    cluster = gateways.cluster
-    await cluster.ready(*GROUPS)
-    seen, task = await begin(gateways.urls[1], "d", 800, {"x-infctl-resume": "on"})
-    (await cluster.tree("d"))[0].kill()
-
-    async def suspected(owner: str) -> bool:
-        record = await cluster.stream(seen.stream)
-        return record is not None and (record.owner, record.ends, record.state) == (owner, 1, "DECODING")
-
-    await until(lambda: suspected("gw2"), 20, "an engine ended under it, and it is on record")
-    cluster.processes["gw2"].kill()
-    await asyncio.gather(task, return_exceptions=True)
-    resumed = asyncio.create_task(come_back(gateways.urls[0], seen))
-    await until(lambda: suspected("gw1"), 20, "another gateway goes on with it, and knows")
-    await resumed
-    assert seen.done and seen.broken == [] and len(seen.ids) == 800

@@ -29,7 +29,6 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.readiness import store_state
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
-from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
 from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 
@@ -55,7 +54,6 @@ class GatewayStatus:
     load: LoadReport
     aborts: AbortCheck
     usage: UsageMeter
-    poison: PoisonReport
     demand: ModelDemand
     etcd_writer: JournalWriter
     journal_lease: RotatingLease
@@ -136,10 +134,8 @@ class GatewayStatus:
             worker_of=context.worker_of,
             launches=self.load.loads(),
             recoveries=list(context.recoveries),
-            poison=self.poison.count_by_model(),
-            trials=self.replays.trials.report_trials(),
-            crash_loads=self.replays.trials.report_crash_loads(),
-            reserved_groups=self.replays.trials.report_reserved_groups(),
+            poison=self.replays.suspects.count_by_model(),
+            crash_loads=self.replays.report_crash_loads(),
             avoided=self.load.list_avoided(),
             conversations=self.load.conversations.take_report(),
             problems=self.load.list_problems(),

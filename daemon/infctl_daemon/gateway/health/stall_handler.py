@@ -72,7 +72,7 @@ class StallHandler:
                 continue
             action = decide(stall, _describe_request(stream, attempt, prefill_rate, unsent[stream]))
             if action is Action.FAIL:
-                self._replays.trials.on_hang(stream, launch)
+                self._replays.suspects.on_hang(stream, launch)
                 self._context.counters["poison"] += 1
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(

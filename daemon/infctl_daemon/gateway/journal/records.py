@@ -44,8 +44,6 @@ class Leases:
 
 
 class RecordPublisher(StreamObserver):
-    """`get_crash_marks` returns a stream's state in the search for poison requests."""
-
     def __init__(
         self,
         context: GatewayContext,
@@ -54,7 +52,6 @@ class RecordPublisher(StreamObserver):
         etcd_writer: JournalWriter,
         token_log: TokenLog,
         leases: Leases,
-        get_crash_marks: Callable[[Stream], tuple[int, int]],
     ) -> None:
         self._context = context
         self._table = table
@@ -62,7 +59,6 @@ class RecordPublisher(StreamObserver):
         self._etcd_writer = etcd_writer
         self._token_log = token_log
         self._leases = leases
-        self._get_crash_marks = get_crash_marks
 
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
@@ -95,7 +91,6 @@ class RecordPublisher(StreamObserver):
 
     def _encode_record(self, stream: Stream) -> bytes:
         state = stream.state
-        marks, tokens_at_crash = self._get_crash_marks(stream)
         record = StreamRecord(
             stream=stream.id,
             owner=self._context.name,
@@ -124,8 +119,6 @@ class RecordPublisher(StreamObserver):
             routing=stream.placement.routing,
             transfer=stream.placement.transfer,
             preparation=stream.preparation.to_record() if stream.preparation else None,
-            ends=marks,
-            said=tokens_at_crash,
             finish_reason=stream.finish_reason,
             matched=stream.matched if stream.finish_reason else None,
             error=stream.why_failed,

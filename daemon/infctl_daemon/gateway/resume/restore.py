@@ -35,7 +35,6 @@ from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.prepare import recovery_header
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -58,7 +57,6 @@ class Restorer:
     registry: StreamRegistry
     requests: RequestRegistry
     dispatcher: Dispatcher
-    replays: ReplayQueue
     token_log: TokenLog
     variants: Variants
     rpc: WorkerRpc
@@ -173,7 +171,6 @@ class Restorer:
                 continue
             running.append((stream, record))
             self.registry.add(stream)
-            self.replays.take_over(stream, record.ends, record.said)
             stream.journal = JournalMode.SYNC if restored.sync else JournalMode.INTERVAL
             self.token_log.follow(stream, sync=restored.sync)
         if not running:

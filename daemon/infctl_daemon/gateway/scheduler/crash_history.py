@@ -1,4 +1,4 @@
-"""Remembers suspects and poison requests for the whole cluster, so that sending one again buys no more crashes."""
+"""Remembers suspects and refused requests for the whole cluster, so that sending one again buys no more crashes."""
 
 from __future__ import annotations
 
@@ -6,16 +6,19 @@ import hashlib
 from weakref import WeakKeyDictionary
 
 import msgspec
+from msgspec.structs import replace
 
-from infctl.domain.request.poison import Suspect
+from infctl.domain.request import events as ev
+from infctl.domain.request.poison import MARKS_FOR_REFUSAL, Suspect, choose_refusal_seconds, is_poison
 from infctl.store.records.poison import PoisonRecord
-from infctl.store.stamp import now_ms
+from infctl.store.stamp import now_ms, text_of
 from infctl_daemon.gateway.auth.principal import ROLLOUT_PROBE
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 from infctl_daemon.gateway.streams.stream import Stream
 
 MAX_REQUESTS = 4096  # the streams of several full decode nodes
+RENEW_SECONDS = 300.0  # at most one write in this time, however often a refused request comes
 
 
 class CrashHistory:
@@ -24,47 +27,50 @@ class CrashHistory:
         self._launches = launches
         self._digests: WeakKeyDictionary[Stream, str] = WeakKeyDictionary()
         self._prompt_lengths: set[int] | None = None  # of the records; it spares most of the hashing
-        verdicts.on_change = self._forget_lengths
+        self._refused_launches: list[tuple[str, ...]] | None = None
+        verdicts.on_change = self._clear_caches
 
-    def _forget_lengths(self) -> None:
+    def _clear_caches(self) -> None:
         self._prompt_lengths = None
+        self._refused_launches = None
 
     def find(self, stream: Stream) -> PoisonRecord | None:
         """Return what is held against the stream's request. That ends with the template whose engines crashed."""
         records = self.verdicts.records
         if self._prompt_lengths is None:
             self._prompt_lengths = {record.prompt_tokens for record in records.values()}
-        if stream.job.prompt_tokens not in self._prompt_lengths:
+        if stream.job.prompt_tokens not in self._prompt_lengths or (record := records.get(self.digest(stream))) is None:
             return None
-        record = records.get(self._digest(stream))
-        return record if record is not None and self._is_in_force(record) else None
-
-    def has_sent_poison(self, stream: Stream) -> bool:
-        """Check whether a request of the same caller to the same model is being refused."""
-        sender = stream.caller.principal.name, stream.job.request.model
-        refused = (record for record in self.verdicts.records.values() if record.is_refused)
-        return any((record.principal, record.model) == sender and self._is_in_force(record) for record in refused)
-
-    def _is_in_force(self, record: PoisonRecord) -> bool:
         templates = {group.template_hash for group in self._launches.groups.values()}
-        return not record.has_expired(now_ms()) and record.template_hash in {"", *templates}
+        return record if not record.has_expired(now_ms()) and record.template_hash in {"", *templates} else None
 
-    def remember(self, stream: Stream, suspect: Suspect, *, is_refused: bool = False) -> None:
-        """Store the suspect, unless that adds no evidence: a client's retries alone must not prolong a verdict."""
+    def find_refusal(self, stream: Stream) -> ev.Condemned | None:
+        """The record lasts while the request keeps coming, so that its next refusal is longer."""
+        record = self.find(stream)
+        if record is None or not (end := record.find_refusal_end(now_ms())):
+            return None
+        if record.at < text_of(now_ms() - 1000 * RENEW_SECONDS):
+            self.verdicts.put(record.digest, replace(record, refused_until=end))
+        deed = "has crashed engines" if record.is_refused else "was one of several that may have crashed engines"
+        why = f"this request {deed}, and is refused until {end} (digest {record.digest})"
+        return ev.Condemned(why, is_proven=record.is_refused)
+
+    def remember(self, stream: Stream, suspect: Suspect) -> None:
+        """Store the suspect, unless that adds no evidence."""
         if stream.caller.principal is ROLLOUT_PROBE:
             return  # if that crashes an engine, the template is at fault
         known = self.find(stream)
-        if known is not None and (known.is_refused or (known.marks >= suspect.marks and not is_refused)):
+        if known is not None and (suspect.launches[-1] in known.launches or known.find_refusal_end(now_ms())):
             return
         records = self.verdicts.records
         if known is None and len(records) >= MAX_REQUESTS:
             self.verdicts.delete(min(records, key=lambda digest: (records[digest].marks, records[digest].at)))
         group = self._launches.groups.get(suspect.group)
         record = PoisonRecord(
-            digest=self._digest(stream),
+            digest=self.digest(stream),
             model=stream.job.request.model,
-            is_refused=is_refused,
             marks=suspect.marks,
+            rivals=suspect.rivals,
             prompt_tokens=stream.job.prompt_tokens,
             output_tokens=len(stream.tokens),
             stream=stream.id,
@@ -73,17 +79,43 @@ class CrashHistory:
             template_hash=group.template_hash if group else "",
             launches=suspect.launches,
         )
+        self._put(record)
+
+    def confirm(self, stream: Stream) -> bool:
+        """Declare a request poison if no other is refused for its last crash. Return whether that is new."""
+        record = self.find(stream)
+        if record is None or record.is_refused or record.marks < MARKS_FOR_REFUSAL:
+            return False
+        refused = sum(other.launches[-1:] == record.launches[-1:] for other in self._list_refused())
+        if not is_poison(Suspect(marks=record.marks, rivals=record.rivals), refused):
+            return False
+        self._put(replace(record, is_refused=True))
+        return True
+
+    def _put(self, record: PoisonRecord) -> None:
+        if record.marks >= MARKS_FOR_REFUSAL:
+            seconds = choose_refusal_seconds(record.marks, is_poison=record.is_refused)
+            record = replace(record, refused_until=text_of(now_ms() + 1000 * seconds))
         self.verdicts.put(record.digest, record)
 
     def clear(self, stream: Stream) -> None:
         """Drop the suspicion of a request that has run without a crash."""
-        if (record := self.find(stream)) is not None and not record.is_refused:
+        if (record := self.find(stream)) is not None and not (record.is_refused and record.find_refusal_end(now_ms())):
             self.verdicts.delete(record.digest)
+
+    def _list_refused(self) -> list[PoisonRecord]:
+        return [record for record in self.verdicts.records.values() if record.marks >= MARKS_FOR_REFUSAL]
+
+    def list_explained_launches(self, new_crash: str = "") -> set[str]:
+        """Return the launches for whose crash a request was refused, other than by a quicker peer after `new_crash`."""
+        if self._refused_launches is None:
+            self._refused_launches = [record.launches for record in self._list_refused()]
+        return {launch for launches in self._refused_launches if new_crash not in launches for launch in launches}
 
     def list_poisoned_launches(self) -> set[str]:
         return {launch for record in self.verdicts.records.values() if record.is_refused for launch in record.launches}
 
-    def _digest(self, stream: Stream) -> str:
+    def digest(self, stream: Stream) -> str:
         """Identify what the engine gets, apart from the seed, which the gateway may have drawn."""
         if stream not in self._digests:
             request = stream.job.request

@@ -15,7 +15,6 @@ from infctl.domain.model import CONTINUED, EndpointState, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
-from infctl.domain.request.poison import MARKS_FOR_ISOLATION
 from infctl.domain.request.replay import Continue, FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
 from infctl.domain.routing.pairs import Route
@@ -44,6 +43,7 @@ from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slot_queue import is_replay
+from infctl_daemon.gateway.scheduler.suspects import BARRED
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement, Queued
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
@@ -133,25 +133,28 @@ class Dispatcher(StreamObserver):
         self, stream: Stream, effect: ev.Dispatch
     ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | Queued:
         """Find a worker and send it what is left of the request."""
-        trials = self.replays.trials
-        outcome = trials.check_history(stream) or self._dispatch(stream, effect)
+        suspects = self.replays.suspects
+        outcome = suspects.find_refusal(stream) or self._dispatch(stream, effect)
         if isinstance(outcome, Queued):
             self.replays.remove_waiting(stream)
         else:
             self.admission.slot_queue.release(stream)
         if isinstance(outcome, ev.NoWorker):
-            return self.launches.judge(stream, outcome, awaits_trial=trials.must_wait(stream))
+            return self.launches.judge(stream, outcome, is_barred=bool(suspects.find_barred_launches(stream)))
         return outcome
 
-    def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | Queued:
+    def _dispatch(
+        self, stream: Stream, effect: ev.Dispatch
+    ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | FinishHere | Queued:
         job = stream.job
         epoch = effect.epoch
         prompt = self.router.lookup(stream)
         if (prepared := self.prefill_queue.switching.pop(stream, None)) is not None:
             prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
             return self._send(stream, epoch, prepared.route, prompt, prepared.choice)
-        if (blocker := self.replays.find_blocker(stream, epoch)) is not None:
-            return blocker
+        if self.replays.suspects.must_wait(stream):
+            self.replays.add_waiting(stream, epoch)
+            return ev.LaunchAwaited(epoch)
         route = self.router.route(stream, effect, prompt)
         if route is None:
             return Queued()
@@ -175,7 +178,7 @@ class Dispatcher(StreamObserver):
         if move.source is Source.NONE:
             preparation.choice = structs.replace(choice, sliced=True)
             stream.placement = structs.replace(stream.placement, routing=preparation.choice)
-        self.replays.start_trial(stream, preparation.launches)
+        self.replays.suspects.note_sent(stream)
         return Queued()
 
     def _can_slice(self, stream: Stream, route: Route) -> bool:
@@ -190,8 +193,8 @@ class Dispatcher(StreamObserver):
         error, message = why_not(no_route, model, known=self.table.serves(model))
         if stream.tokens and (needed := required(stream.job.sampling)):
             message += f" with the capabilities {', '.join(sorted(needed))}"
-        if self.replays.trials.count_marks(stream) >= MARKS_FOR_ISOLATION:
-            message = "this request may have crashed several engines, and no idle one is there to try it"
+        if error is ErrorType.UNAVAILABLE and self.replays.suspects.find_barred_launches(stream):
+            message = f"{BARRED} (digest {self.replays.suspects.history.digest(stream)})"
         return ev.NoWorker(effect.epoch, error, message, from_start=self.router.restart_helps(stream, effect))
 
     def _check_route(
@@ -297,7 +300,7 @@ class Dispatcher(StreamObserver):
     def _record_sent(self, attempt: Attempt) -> None:
         table = self.table
         self.replays.remove_waiting(attempt.stream)
-        self.replays.start_trial(attempt.stream, attempt.launches)
+        self.replays.suspects.note_sent(attempt.stream)
         for launch in attempt.launches:
             self.breakers.sent(launch)
             count, _ = table.dispatched.get(launch, (0, 0.0))

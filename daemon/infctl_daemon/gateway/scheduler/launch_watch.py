@@ -86,15 +86,11 @@ class LaunchWatch:
     def has_group(self, model: str, name: str) -> bool:
         return name in self.groups and any(pool.name == self.groups[name].pool for pool in self._table.pools_of(model))
 
-    def has_single_replica(self, model: str) -> bool:
+    def has_several_groups(self, model: str, role: str) -> bool:
+        """Check this for the role, or for any role if it is ""."""
         pools = {pool.name for pool in self._table.pools_of(model)}
-        roles = [group.role for group in self.groups.values() if group.pool in pools]
-        return bool(roles) and len(roles) == len(set(roles))
-
-    def is_coming(self, model: str) -> bool:
-        """Check whether a group of the model is on its way, whatever its pool's `launchWaitSeconds`."""
-        pools = self._table.pools_of(model)
-        return not self._unlisted and any(self._forecast_pool(pool).prospect is Prospect.COMING for pool in pools)
+        roles = [group.role for group in self.groups.values() if group.pool in pools and role in ("", group.role)]
+        return len(roles) > len(set(roles))
 
     def forecast(self, model: str) -> Forecast | None:
         """Return the model's next launch, or None if its requests do not wait."""
@@ -121,17 +117,15 @@ class LaunchWatch:
             asyncio.get_running_loop().call_later(FORECAST_TTL_SECONDS, self._forecasts.pop, key)
         return self._forecasts[key]
 
-    def judge(self, stream: Stream, no_worker: ev.NoWorker, *, awaits_trial: bool) -> ev.NoWorker | ev.LaunchAwaited:
-        """Decide for a stream that found no worker. `awaits_trial`: its own or that of another suspect."""
+    def judge(self, stream: Stream, no_worker: ev.NoWorker, *, is_barred: bool) -> ev.NoWorker | ev.LaunchAwaited:
+        """Decide for a stream that found no worker. `is_barred`: it must stay away from the last one."""
         model = stream.job.request.model
         state = stream.state
         if no_worker.error is not ev.ErrorType.UNAVAILABLE or no_worker.from_start:
             return no_worker
-        if awaits_trial:
-            return ev.LaunchAwaited(state.epoch)
         if (forecast := self.forecast(model)) is None:
             return no_worker
-        has_worker = self.has_worker(model)
+        has_worker = self.has_worker(model) and not is_barred
         if state.phase is Phase.ADMITTED and state.dequeued:
             return no_worker  # the machine tries the draining groups first
         is_new = state.phase is Phase.ADMITTED or state.shed

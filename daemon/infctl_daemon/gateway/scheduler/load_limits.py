@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import structlog
 from msgspec.structs import replace
 
-from infctl.domain.causes import Cause, was_killed
+from infctl.domain.causes import Cause
 from infctl.domain.routing.load_limit import (
     END_FACTOR,
     EVIDENCE_SECONDS,
@@ -73,17 +73,16 @@ class LoadLimits:
 
     def on_crash(self, notice: FaultNotice, load: int) -> None:
         """Weigh an unexplained exit of an engine that had `load` requests from all gateways."""
-        if (group := self.launches.groups.get(notice.group)) is None:
+        poisoned = self.history.list_poisoned_launches()
+        if (group := self.launches.groups.get(notice.group)) is None or notice.launch in poisoned:
             return
         name = _name_limit(group)
         current = self.verdicts.records.get(name)
         evidence = self._evidence[name]
-        poisoned = self.history.list_poisoned_launches()
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
         evidence.crashes = [crash for crash in evidence.crashes if crash.launch not in poisoned]
         running = min(load, group.max_running or evidence.max_running or load)
-        is_kill = was_killed(notice.reason, notice.precedence)
-        evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory, is_kill))
+        evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory))
         sustained = max(evidence.sustained_at, default=0)
         groups = len(self._list_groups()[name])
         crashes = find_evidence(evidence.crashes, sustained, groups, current.limit if current else 0)

@@ -195,9 +195,7 @@ class Migrator:
             if (route := self.router.find_target(stream, prompt, exclude, move.to, needs_room=True)) is None:
                 continue
             preparation.close()
-            replacement = self.queue.add(stream, move, route, prompt)
-            if move.source is Source.LOST:
-                self.replays.start_trial(stream, replacement.launches)
+            self.queue.add(stream, move, route, prompt)
 
     def _find_grown_models(self) -> set[str]:
         """Return the models that have got a new launch since the last call, while there were preparations."""

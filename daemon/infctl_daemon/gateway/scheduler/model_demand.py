@@ -12,6 +12,7 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
 
 # A request that could not wait still counts for this long, so that its retry finds the pool awake. Even the controller
 # of a large cluster plans once in this time.
@@ -23,6 +24,7 @@ class _Counts:
     open: int = 0
     used_at: float = -math.inf
     gave_up_at: float = -math.inf
+    finishing: list[Stream] | None = None  # the streams that ran when its pool began to give way
 
 
 @dataclass(eq=False)
@@ -47,6 +49,28 @@ class ModelDemand:
         counts.used_at = self.context.now()
         if self.launches.is_giving_way(model):
             self.publish(model)
+
+    def delays_turn(self, model: str, max_tokens: int) -> bool:
+        """Check whether a new request would outlast the answers that its pool finishes before it gives way.
+
+        `max_tokens` is 0 if it has no limit. It then counts as an average one, so another pool waits for at most two
+        answers: those that start now extend nothing.
+        """
+        if not (self.launches.is_giving_way(model) and self.launches.has_worker(model)):
+            return False
+        at_peers = self.table.cluster_load.peer_load.tokens_left.get(model, 0)
+        expected_tokens = max_tokens or self.table.mean_streams[model].tokens
+        return expected_tokens >= max(at_peers, self._count_tokens_left(model))
+
+    def _count_tokens_left(self, model: str) -> int:
+        counts = self._counts[model]
+        streams = counts.finishing
+        is_giving_way = self.launches.is_giving_way(model)
+        if streams is None or not is_giving_way:
+            streams = [stream for stream in self.registry.streams.values() if stream.job.request.model == model]
+        counts.finishing = streams if is_giving_way else None
+        running = (stream for stream in streams if not stream.ended.is_set())
+        return max((stream.job.sampling.max_new - len(stream.tokens) for stream in running), default=0)
 
     def gave_up(self, model: str) -> None:
         if model in self._counts:
@@ -82,4 +106,4 @@ class ModelDemand:
             stranded = (stream for stream in self.registry.streams.values() if stream.attempt is None)
             waiting += sum(stream.job.request.model == model for stream in stranded)
             waiting += now - counts.gave_up_at < WANTED_SECONDS
-        return ModelUse(running, waiting, round(now - counts.used_at, 1))
+        return ModelUse(running, waiting, round(now - counts.used_at, 1), self._count_tokens_left(model))

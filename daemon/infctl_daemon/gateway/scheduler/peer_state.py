@@ -99,10 +99,9 @@ class PeerState:
             self._reports[name] = PeerReport(
                 self._context.now(),
                 load | record.crash_loads,
-                record.trials,
                 demands,
                 record.queued_by_model,
                 preparing,
                 recoveries,
-                record.reserved_groups,
+                {model: use.tokens_left for model, use in (record.model_use or {}).items()},
             )

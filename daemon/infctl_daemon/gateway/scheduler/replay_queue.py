@@ -1,41 +1,39 @@
 """Failover of streams that lost their worker: their order, their deadlines, and the blame for a crash.
 
-Streams that find no worker are woken when one may be free. A stream on an engine that exits for no known reason gets
-one mark, whether the broken connection or the notice comes first. The rules are in `domain.routing.replay_budget` and
+Streams that find no worker are woken when one may be free. A crash counts once against each of its streams, whether the
+broken connection or the notice comes first. The rules are in `domain.routing.replay_budget` and
 `domain.request.poison`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import structlog
 
-from infctl.domain.causes import traits
+from infctl.domain.causes import is_unexplained, traits
 from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import is_movable
-from infctl.domain.request.poison import MARKS_FOR_ISOLATION, UNMARKED, Run, Suspect
+from infctl.domain.request.poison import has_just_started
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
 from infctl.domain.routing.replay_budget import MIN_SAMPLE_TOKENS, BestRate, in_time, urgency
 from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.metrics import BROKEN
-from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
-NOTICE_WAIT = 1.0  # seconds that a marked stream waits for the fault notice
-PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of the same exit
-TRIAL_CHECK_INTERVAL = 0.05  # about one decode step, since an engine idles meanwhile
+NOTICE_WAIT = 1.0  # seconds that a possible cause of a crash waits for the fault notice
+PEER_REPORT_WAIT = 0.5  # seconds that a likely cause waits for other gateways' reports of the same exit
+REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
-NOT_REPLAYED = "the only replica crashed as this request began, and this caller has recently sent one that crashes it"
 
 
 def _urgency_of(stream: Stream) -> tuple[int, int]:
@@ -51,10 +49,6 @@ def _count_generated(stream: Stream) -> int:
     return stream.state.committed - stream.attempt.base if stream.attempt else 0
 
 
-def _describe_loss(notice: FaultNotice, *, spends: bool) -> ev.LaunchLost:
-    return ev.LaunchLost(notice.launch, Break.FAULT, f"{notice.reason} ({notice.fault_id})", spends=spends)
-
-
 class ReplayQueue:
     """`on_crash` gets each unexplained exit, and how many streams all gateways had on that engine."""
 
@@ -62,14 +56,12 @@ class ReplayQueue:
         self,
         context: GatewayContext,
         registry: StreamRegistry,
-        records: RecordPublisher,
-        trials: Trials,
+        suspects: Suspects,
         on_crash: Callable[[FaultNotice, int], None],
     ) -> None:
         self._context = context
         self._registry = registry
-        self._records = records
-        self.trials = trials
+        self.suspects = suspects
         self._on_crash = on_crash
         self._peers = ALONE
         self._breaks: dict[str, dict[str, _Break]] = {}  # by launch and stream, the oldest first
@@ -77,7 +69,7 @@ class ReplayQueue:
         self._prefill_rates: dict[str, BestRate] = {}
         self._waiting: dict[str, tuple[Stream, Epoch]] = {}
         self._is_wake_scheduled = False
-        self._is_trial_check_scheduled = False
+        self._crash_loads: dict[str, int] = {}  # by launch
 
     # losing a worker
     def in_order(self, streams: Iterable[Stream]) -> list[Stream]:
@@ -86,7 +78,7 @@ class ReplayQueue:
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection.
 
-        A stream first waits briefly for the fault notice if it has marks, or if it would end before it could get one.
+        A stream first waits briefly for the fault notice if it could be blamed, or would end before it got one.
         """
         launch = event.launch
         now = self._context.now()
@@ -100,8 +92,10 @@ class ReplayQueue:
         while breaks and now - breaks[oldest := next(iter(breaks))].at >= NOTICE_WINDOW:
             del breaks[oldest]  # a live worker may keep breaking connections
         breaks.pop(stream.id, None)
-        breaks[stream.id] = _Break(now, _count_generated(stream))
-        if stream not in self.trials.suspects and (is_movable(state) or state.restartable):
+        generated = _count_generated(stream)
+        breaks[stream.id] = _Break(now, generated)
+        could_be_blamed = has_just_started(generated) or stream in self.suspects.evidence
+        if not could_be_blamed and (is_movable(state) or state.restartable):
             stream.feed(event)
             return
         if launch not in self._awaiting_notice:
@@ -114,81 +108,48 @@ class ReplayQueue:
             stream.feed(event)
 
     def on_launch_ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
-        """Fail over the streams of an ended launch, except one that is shown to have crashed it."""
+        """Fail over the streams of an ended launch, except those that must not go on after its crash."""
         launch = notice.launch
-        held = {stream for stream, _ in self._awaiting_notice.pop(launch, ())}
-        on_launch = held.union(running)
+        held = [stream for stream, _ in self._awaiting_notice.pop(launch, ())]
+        generated = {stream: _count_generated(stream) for stream in (*held, *running)}
         if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
-            self._context.metrics.count(BROKEN, Break.FAULT, by=len(on_launch - held))
+            self._context.metrics.count(BROKEN, Break.FAULT, by=len(generated.keys() - held))
+        breaks = self._breaks.pop(launch, {})
+        if not is_unexplained(notice.reason, notice.precedence):
+            self._fail_over(notice, generated)
+            return
         now = self._context.now()
         streams = self._registry.streams
-        generated = {stream: _count_generated(stream) for stream in on_launch}
-        for stream_id, broken in self._breaks.pop(launch, {}).items():
+        for stream_id, broken in breaks.items():
             if stream_id in streams and now - broken.at < NOTICE_WINDOW:
                 generated[streams[stream_id]] = broken.generated
-        runs = self.trials.on_launch_ended(notice, generated)
-        if not traits(notice.reason).unexplained:
-            for stream in self.in_order(on_launch):
-                stream.feed(_describe_loss(notice, spends=True))
-        elif self._peers.gateways <= 1:
-            self._judge_crash(notice, runs, runs)
-        else:  # marked streams wait for the peers to report what they had on that launch
-            marked = {stream for stream, run in runs.items() if run.suspect.marks}
-            self._fail_over(notice, runs, runs.keys() - marked)
-            asyncio.get_running_loop().call_later(PEER_REPORT_WAIT, self._judge_crash, notice, runs, marked)
+        likely_causes = self.suspects.on_crash(launch, notice.group, generated)
+        load = self._crash_loads[launch] = len(generated)
+        loop = asyncio.get_running_loop()
+        loop.call_later(REPORT_SECONDS, self._crash_loads.pop, launch, None)
+        self.suspects.table.endpoints_changed.set()  # publishes our record
+        if self._peers.gateways <= 1:
+            self._judge_crash(notice, load, likely_causes)
+        else:
+            loop.call_later(PEER_REPORT_WAIT, self._judge_crash, notice, load, likely_causes)
+        self._fail_over(notice, [stream for stream in generated if stream not in likely_causes])
+
+    def _judge_crash(self, notice: FaultNotice, own_load: int, likely_causes: Iterable[Stream]) -> None:
+        why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
+        errors = {stream: self.suspects.judge(stream, why) for stream in likely_causes if not stream.ended.is_set()}
+        self._on_crash(notice, own_load + self._peers.load.get(notice.launch, 0))  # so that replays obey a new limit
+        for stream, error in errors.items():
+            if error is not None:
+                stream.feed(error)
+        self._fail_over(notice, [stream for stream, error in errors.items() if error is None])
+
+    def _fail_over(self, notice: FaultNotice, streams: Iterable[Stream]) -> None:
+        for stream in self.in_order(streams):
+            if notice.launch in (stream.state.launch, stream.state.prefill):
+                stream.feed(ev.LaunchLost(notice.launch, Break.FAULT, f"{notice.reason} ({notice.fault_id})"))
         self.wake()
-
-    def _count_load(self, launch: str, runs: Mapping[Stream, Run]) -> int:
-        return len(runs) + self._peers.load.get(launch, 0)
-
-    def _judge_crash(self, notice: FaultNotice, runs: Mapping[Stream, Run], streams: Iterable[Stream]) -> None:
-        self._on_crash(notice, self._count_load(notice.launch, runs))  # first, so that the replays obey a new limit
-        self._fail_over(notice, runs, streams)
-        self.wake()
-
-    def _fail_over(self, notice: FaultNotice, runs: Mapping[Stream, Run], streams: Iterable[Stream]) -> None:
-        """Mark `streams` for an unexplained exit, and fail over those that have not left yet."""
-        launch = notice.launch
-        load = self._count_load(launch, runs)
-        on_trial = sum(run.is_on_trial for run in runs.values()) + len(self._peers.trials.get(launch, ()))
-        verdicts = {
-            stream: self.trials.judge(stream, runs[stream], notice.group, launch, load=load, on_trial=on_trial)
-            for stream in self.in_order(streams)
-        }
-        for stream, is_poison in verdicts.items():
-            if stream.id not in self._registry.streams:  # its client gave up meanwhile, and may send it again
-                self.trials.closed(stream)
-            elif is_poison:
-                self._condemn(stream, notice)
-            elif runs[stream].is_likely_cause(on_trial) and self.trials.is_over_budget(stream):
-                stream.feed(ev.Condemned(f"{NOT_REPLAYED}: {notice.reason} ({notice.fault_id})", is_proven=False))
-            elif launch in (stream.state.launch, stream.state.prefill):
-                run = runs[stream]
-                # marks bound the crashes of trials, unless they stop growing or lead to no stricter trial
-                is_unbounded = run.is_on_trial and (run.is_likely_victim or run.suspect.marks >= MARKS_FOR_ISOLATION)
-                spends = not on_trial or is_unbounded
-                stream.feed(_describe_loss(notice, spends=spends))
-            else:
-                self._records.state_changed(stream)  # its next gateway must know its marks
-
-    def _condemn(self, stream: Stream, notice: FaultNotice) -> None:
-        why = f"{notice.reason} ({notice.fault_id})"
-        self._context.counters["poison"] += 1
-        log.error("stream.poison", stream=stream.id, ends=len(self.trials.suspects[stream].launches), why=why)
-        stream.feed(ev.Condemned(f"several engines exited on this request, the last one running nothing else: {why}"))
 
     # starting a replay
-    def find_blocker(self, stream: Stream, epoch: Epoch) -> ev.NoWorker | None:
-        """Return why the attempt must not be sent now, if anything."""
-        pause = self.trials.find_delay(stream)
-        if pause:
-            self.add_waiting(stream, epoch)
-            asyncio.get_running_loop().call_later(pause, self.wake)
-            return ev.NoWorker(
-                epoch, ErrorType.UNAVAILABLE, "waiting for other gateways to test their suspect requests"
-            )
-        return None
-
     def check_deadline(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
         """Return the error if `tokens` cannot be prefilled before the deadline, going by the best recent rate."""
         state = stream.state
@@ -206,11 +167,6 @@ class ReplayQueue:
     def remove_waiting(self, stream: Stream) -> None:
         """Record that the stream has ended, has found a worker, or waits only for a slot."""
         self._waiting.pop(stream.id, None)
-
-    def start_trial(self, stream: Stream, launches: Iterable[str]) -> None:
-        """Put a suspect on trial on the launches that get its context."""
-        self.trials.start(stream, launches)
-        self._schedule_trial_check()
 
     def first_token(self, stream: Stream) -> None:
         """Update the model's prefill rate."""
@@ -235,41 +191,13 @@ class ReplayQueue:
             if stream.state.epoch == epoch and stream.state.waiting:
                 stream.feed(ev.TimerFired("retry", epoch))
 
-    # trials
-    def _schedule_trial_check(self) -> None:
-        if self.trials.running and not self._is_trial_check_scheduled:
-            self._is_trial_check_scheduled = True
-            asyncio.get_running_loop().call_later(TRIAL_CHECK_INTERVAL, self._check_trials)
-
-    def _check_trials(self) -> None:
-        self._is_trial_check_scheduled = False
-        for launch in list(self.trials.running):
-            held = {stream for stream, _ in self._awaiting_notice.get(launch, ())}
-            if self.trials.check(launch, held):
-                self.wake()
-        self._schedule_trial_check()
-
     # exchange with other gateways
     def update_peers(self, peer_load: PeerLoad) -> None:
-        """Apply the peers' reports, and wake waiting streams if a trial has ended."""
-        freed = self._peers.trials.keys() - peer_load.trials.keys()
         self._peers = peer_load
-        if freed:
-            self.wake()
 
-    def get_crash_marks(self, stream: Stream) -> tuple[int, int]:
-        """Return its marks and its output on the last engine that exited under it, for a takeover."""
-        suspect = self.trials.suspects.get(stream, UNMARKED)
-        return suspect.marks, suspect.tokens
-
-    def take_over(self, stream: Stream, marks: int, tokens: int) -> None:
-        """Restore what `get_crash_marks` returned on the previous gateway."""
-        if marks > 0:
-            self.trials.mark(stream, Suspect(marks, tokens))
+    def report_crash_loads(self) -> dict[str, int]:
+        """Return how many streams this gateway had on the launches that have just crashed."""
+        return dict(self._crash_loads)
 
     def stats(self) -> dict[str, Any]:
-        return {
-            "waiting": len(self._waiting),
-            "suspects": self.trials.count_untried(),
-            "trials": {launch: len(on_trial) for launch, on_trial in self.trials.running.items()},
-        }
+        return {"waiting": len(self._waiting), **self.suspects.stats()}

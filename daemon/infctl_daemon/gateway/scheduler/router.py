@@ -25,7 +25,7 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
 from infctl_daemon.gateway.scheduler.slot_queue import Line, Preference, SlotQueue
-from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -41,7 +41,7 @@ class Router:
     def __init__(
         self,
         table: RoutingTable,
-        trials: Trials,
+        suspects: Suspects,
         requests: RequestRegistry,
         registry: StreamRegistry,
         queue: SlotQueue,
@@ -51,7 +51,7 @@ class Router:
         self._conversations = conversations
         self._queue = queue
         self._table = table
-        self._trials = trials
+        self._suspects = suspects
         self._requests = requests
         self._recent: RecentPrompts = deque(maxlen=MAX_RECENT_PROMPTS)
 
@@ -144,9 +144,9 @@ class Router:
     ) -> Route | None:
         """Return the draining worker that has the stream's conversation cached, if it can start the step now."""
         home = prompt.home
-        if home is None or not self.is_leaving(home.launch) or home.launch in self._trials.find_barred_launches(stream):
+        if home is None or not self.is_leaving(home.launch):
             return None
-        if self._table.may_be_busy(home.launch):
+        if self._table.may_be_busy(home.launch) or home.launch in self._suspects.find_barred_launches(stream):
             return None
         for endpoint in self._table.endpoints():
             if endpoint.launch == home.launch and compatible(endpoint, requirements) and not is_busy(endpoint):
@@ -191,10 +191,11 @@ class Router:
             return None
         if effect.epoch != FIRST or stream.state.retries:
             return None
+        barred = self._suspects.find_barred_launches(stream)
         endpoints = [
             endpoint
             for endpoint in self._table.endpoints()
-            if endpoint.state in (EndpointState.DRAINING, EndpointState.READY)
+            if endpoint.state in (EndpointState.DRAINING, EndpointState.READY) and endpoint.launch not in barred
         ]
         workers = Candidates([dataclasses.replace(endpoint, state=EndpointState.READY) for endpoint in endpoints])
         route = workers.route(self._requirements(stream), self._table.cluster_load.load, ignore_caps=True)
@@ -275,7 +276,7 @@ class Router:
         recovering = effect.recovering
         retry = effect.retry
         requirements = self._requirements(stream)
-        if epoch.attempt > 1 or epoch.term > 1 or any(self._trials.find_barred_launches(stream)):
+        if epoch.attempt > 1 or epoch.term > 1 or any(self._suspects.find_barred_launches(stream)):
             requirements = self._retry_requirements(stream, exclude, recovering=recovering, retry=retry)
         # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
         is_searching = recovering and not stream.state.launch
@@ -331,7 +332,7 @@ class Router:
         if placement.transfer is None or not placement.transfer.failed:
             return []
         pair = {placement.transfer.source, placement.launch}
-        others = excluded - pair | frozenset(self._trials.find_barred_launches(stream))
+        others = excluded - pair | frozenset(self._suspects.find_barred_launches(stream))
         return [others | pair, others | {placement.transfer.source}, others | {placement.launch}]
 
     def _retry_requirements(
@@ -340,7 +341,7 @@ class Router:
         """Return what the worker of a later attempt must be."""
         return replace(
             self._requirements(stream),
-            exclude_launches=frozenset((*exclude, *self._trials.find_barred_launches(stream))),
+            exclude_launches=frozenset((*exclude, *self._suspects.find_barred_launches(stream))),
             avoid_node=stream.placement.node if recovering and not retry else "",
         )
 

@@ -61,13 +61,14 @@ class RetryLoop:
         *,
         stream: bool = False,
         choices: int = 1,
+        max_tokens: int = 0,
     ) -> web.StreamResponse:
         """Call `respond` until it succeeds, or another try cannot help. Raises ClientError."""
         search = _Search(self.context.now(), stream, choices)
         if not self.demand.begin(target.model):
             return await self._retry(request, target, respond, search)
         try:
-            if BODY in request and self.launches.is_giving_way(target.model) and self.launches.has_worker(target.model):
+            if BODY in request and self.demand.delays_turn(target.model, max_tokens):
                 repeated = await self._repeat_or_wait(request, target.model, search)
                 if repeated is not None:
                     return repeated

@@ -178,7 +178,9 @@ class ClientRoutes:
             if isinstance(parsed, ResponsesBody):
                 parsed = await self.responses.translate(parsed, principal_of(request))
             respond = partial(self.pipeline.serve, request, name, self._with_images(parsed))
-            return await self.retries.serve(request, target, respond, stream=parsed.stream, choices=size.choices)
+            return await self.retries.serve(
+                request, target, respond, stream=parsed.stream, choices=size.choices, max_tokens=size.max_new
+            )
         finally:
             self.pipeline.requests.arrivals.remove(arrival)
             rate_limiter.end_preparing()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from infctl.domain.model import Endpoint
-from infctl.domain.request.poison import is_cleared
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.replay_budget import BestRate, fits, in_time, update_rate, urgency
 from infctl.domain.routing.selection import Requirements, pick
@@ -40,11 +39,6 @@ def test_avoided_node_is_last_resort() -> None:
     assert pick([near, far], wanted, {"b-1": 8}, ignore_caps=True) == near, "a place beats a queue elsewhere"
     assert pick([near], wanted, load, ignore_caps=True) == near
     assert pick([near, far], Requirements("m"), load) == near
-
-
-def test_poison_trial_length_is_capped() -> None:
-    assert is_cleared(28, 20) and not is_cleared(27, 20)
-    assert is_cleared(72, 5000) and not is_cleared(71, 5000)
 
 
 def test_a_rate_refuses_requests_only_while_it_is_well_known() -> None:

@@ -9,19 +9,26 @@ from unittest.mock import Mock
 
 import pytest
 
+from infctl.domain.causes import Precedence
 from infctl.domain.ids import Epoch
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.phases import Phase
-from infctl.domain.request.poison import Engine, Suspect, find_barred
+from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS, PROOF_TOKENS
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.peer_load import PeerLoad
+from infctl.store import stamp
 from infctl.store.records.cluster import FaultNotice
+from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.gateway.health.detector import FailureDetector
+from infctl_daemon.gateway.scheduler import crash_history
 from infctl_daemon.gateway.scheduler import replay_queue as module
+from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
+from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
-from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.scheduler.suspects import Suspects
+from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 from tests.unit.gateway.delivery.test_readers import context
 
 E2 = Epoch(1, 2)
@@ -30,52 +37,61 @@ E2 = Epoch(1, 2)
 class Gateway:
     """A core with a clock that stands still, and streams that note what they are told."""
 
-    def __init__(self) -> None:
+    def __init__(self, groups="abc", verdicts=None) -> None:
         endpoints = [
             SimpleNamespace(launch=f"{group}-1", group=group, model="m", role="unified", state=EndpointState.READY)
-            for group in "abc"
+            for group in groups
         ]
-        table = Mock(
-            endpoints=lambda: endpoints,
-            load={},
-            is_interrupted=False,
-            cluster_load=SimpleNamespace(peer_load=PeerLoad()),
+        table = Mock(endpoints=lambda: endpoints, cluster_load=SimpleNamespace(peer_load=PeerLoad()))
+        table.pools_of = lambda model: [SimpleNamespace(name="p")]
+        launches = LaunchWatch(context=context(), table=table, store=Mock(), last_seen=Mock())
+        launches.groups = {group: SimpleNamespace(pool="p", role="unified", template_hash="") for group in groups}
+        verdicts = verdicts or VerdictStore(
+            Mock(spawn=lambda call: call.close()), Mock(), Mock(), Mock(), "", PoisonRecord
         )
-        self.trials = Trials(context(), table, Mock(groups={}, is_coming=lambda model: False), Mock())
+        self.history = CrashHistory(verdicts, launches)
+        self.history.digest = lambda stream: stream.id
+        self.suspects = Suspects(context(), table, launches, self.history)
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
-        self.recorded: list[str] = []
-        records = SimpleNamespace(state_changed=lambda stream: self.recorded.append(stream.id))
-        registry = SimpleNamespace(streams=self.streams)
-        self.replays = ReplayQueue(context(), registry, records, self.trials, Mock())
+        self.replays = ReplayQueue(context(), SimpleNamespace(streams=self.streams), self.suspects, Mock())
 
     @property
     def marks(self):
-        return {stream.id: suspect.marks for stream, suspect in self.trials.suspects.items()}
+        return {stream.id: suspect.marks for stream, suspect in self.suspects.evidence.items()}
 
-    def mark(self, **marks):
-        for name, count in marks.items():
-            self.trials.mark(self.streams[name], Suspect(count))
+    def new_request(self, name, launch="a-1"):
+        stream = self.stream(name, launch=launch)
+        stream.tokens = []
+        stream.state.committed = 0
+        return stream
 
-    def update_peers(self, peer_load):
-        self.trials.table.cluster_load.peer_load = peer_load
-        self.replays.update_peers(peer_load)
+    def crash(self, launch, *streams):
+        for stream in streams:
+            stream.state.launch = launch
+        self.end_launch(launch, *streams)
+        return dict(self.events)
 
     def stream(self, name: str, *, left: int = 10, priority: Priority = Priority.STANDARD, launch: str = "a-1") -> Any:
         state = SimpleNamespace(committed=20, shed=False, excluded=("a-1",), deadline=60.0, epoch=E2, waiting=True,
                                 no_progress=0.0, deadline_setting="", phase=Phase.DECODING, replayable=True,
                                 launch=launch, prefill="", awaiting_since=0.0,
                                 searching_since=self.replays._context.now(), patience=30.0)  # fmt: skip
-        job = SimpleNamespace(request=SimpleNamespace(model="m"), sampling=SimpleNamespace(max_new=left))
-        caller = SimpleNamespace(options=SimpleNamespace(priority=priority))
+        job = SimpleNamespace(
+            request=SimpleNamespace(model="m"), sampling=SimpleNamespace(max_new=left), prompt_tokens=3
+        )
+        caller = SimpleNamespace(options=SimpleNamespace(priority=priority), principal=SimpleNamespace(name=""))
         attempt = SimpleNamespace(base=0, launches=(launch,))
         stream = Mock(id=name, tokens=[1] * 20, state=state, job=job, caller=caller, attempt=attempt, preparation=None)
+        stream.ended = asyncio.Event()
         stream.feed = lambda event: self.events.append((name, event))
         self.streams[name] = stream
         return stream
 
-    def end_launch(self, launch: str, *running: Any, reason: str = "process-exited") -> None:
-        notice = FaultNotice(fault_id="f1", group="a", launch=launch, generation=1, reason=reason)
+    def end_launch(self, launch: str, *running: Any, reason: str = "process-exited", precedence=0) -> None:
+        notice = FaultNotice(
+            fault_id="f1", group="a", launch=launch, generation=1, reason=reason, precedence=precedence
+        )
         self.replays.on_launch_ended(notice, running)
 
 
@@ -101,98 +117,105 @@ async def test_delayed_replays_wake_most_urgent_first() -> None:
 
 
 @pytest.mark.parametrize("notice_first", [True, False])
-async def test_crash_marks_a_stream_once(notice_first: bool) -> None:
+async def test_steady_stream_moves_at_once_and_its_crash_counts_once(notice_first: bool) -> None:
     gateway = Gateway()
     stream = gateway.stream("s")
     if notice_first:
         gateway.end_launch("a-1", stream)
     else:
         gateway.replays.on_failure(stream, eof("a-1"))
-        assert gateway.events == [("s", eof("a-1"))], "it moves at once"
         stream.state.launch = "b-1"
         gateway.end_launch("a-1")
-    assert gateway.marks == {"s": 1}
-    assert gateway.recorded == ([] if notice_first else ["s"]), "its next gateway must know it, too"
+    assert len(gateway.events) == 1
+    assert gateway.suspects.evidence[stream].launches == ("a-1",)
+    assert not gateway.suspects.find_barred_launches(stream)
 
 
 async def test_explained_exit_marks_no_stream() -> None:
     gateway = Gateway()
     for reason in ("xid", "hang", "host-lost", "operator"):
-        gateway.end_launch("a-1", gateway.stream("s"), reason=reason)
-    assert gateway.marks == {}
-    assert all(event.spends for _, event in gateway.events)
+        gateway.end_launch("a-1", gateway.new_request("s"), reason=reason)
+    gateway.end_launch("a-1", gateway.new_request("s"), precedence=Precedence.KILLED)
+    assert gateway.marks == {} and len(gateway.events) == 5
+    gateway.replays._on_crash.assert_not_called()
+    gateway.end_launch("a-1", gateway.new_request("s"), reason="out-of-memory", precedence=Precedence.KILLED)
+    assert gateway.marks == {"s": 1}
 
 
 async def test_wait_for_the_notice_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "NOTICE_WAIT", 0.05)
     gateway = Gateway()
-    stream = gateway.stream("s")
-    gateway.mark(s=1)
-    gateway.replays.on_failure(stream, eof("a-1"))
+    gateway.replays.on_failure(gateway.new_request("s"), eof("a-1"))
     assert gateway.events == []
     await asyncio.sleep(0.1)
     assert gateway.events == [("s", eof("a-1"))]
 
 
-def break_attempt(gateway: Gateway, stream: Any, launch: str, kind: Break) -> None:
-    """As an attempt tells it."""
-    detector = Mock(replays=gateway.replays, quarantine=Mock(on_failure=lambda *_: False))
-    FailureDetector.attempt_failed(detector, Mock(stream=stream, epoch=E2), launch, kind, "gone")
-
-
 @pytest.mark.parametrize("kind", [Break.REFUSED, Break.EOF, Break.RESET])
-async def test_crash_in_a_trial_spends_no_migration(kind: Break) -> None:
+async def test_crash_before_the_response_is_blamed(kind) -> None:
     gateway = Gateway()
-    suspect = gateway.stream("suspect")
-    bystander = gateway.stream("bystander")
-    gateway.mark(suspect=2, bystander=1)
-    gateway.replays.start_trial(suspect, ["a-1"])
-    break_attempt(gateway, bystander, "a-1", kind)
-    gateway.end_launch("a-1", suspect)
-    assert sorted((name, event.spends) for name, event in gateway.events) == [("bystander", False), ("suspect", False)]
-
-
-async def test_crash_before_the_response_is_blamed() -> None:
-    gateway = Gateway()
-    stream = gateway.stream("s")
-    for launch in ("a-1", "b-1", "a-2", "b-2"):
+    stream = gateway.new_request("s")
+    detector = Mock(replays=gateway.replays, quarantine=Mock(on_failure=lambda *_: False))
+    for launch in ("a-1", "b-1"):
         stream.state.launch = launch
-        gateway.replays.start_trial(stream, [launch])
-        break_attempt(gateway, stream, launch, Break.REFUSED)
+        FailureDetector.attempt_failed(detector, Mock(stream=stream, epoch=E2), launch, kind, "gone")
         gateway.end_launch(launch)
-    assert [isinstance(event, ev.Condemned) for _, event in gateway.events[1:]] == [False, False, False, True]
+    (_, first), (_, second) = gateway.events
+    assert isinstance(first, ev.LaunchLost) and second.is_proven
 
 
-async def test_suspect_that_had_company_is_not_condemned() -> None:
+async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
     gateway = Gateway()
-    guilty = gateway.stream("guilty")
-    other = gateway.stream("other")
-    gateway.mark(guilty=3)
-    gateway.replays.start_trial(guilty, ["a-1"])
-    suspect = gateway.stream("suspect")
-    gateway.mark(suspect=2)
-    assert gateway.trials.find_barred_launches(suspect) == ["a-1"] and not gateway.trials.find_barred_launches(other)
-    gateway.replays.on_failure(guilty, eof("a-1"))
-    gateway.end_launch("a-1", other)
-    events = dict(gateway.events)
-    assert isinstance(events["guilty"], ev.LaunchLost) and gateway.marks["guilty"] == 4
-    assert isinstance(events["other"], ev.LaunchLost) and not events["other"].spends
-    assert "other" not in gateway.marks
-    assert gateway.trials.find_barred_launches(other) == ["a-1"], "the idle group is kept for the suspect"
+    guilty, earlier, later = map(gateway.new_request, ("guilty", "earlier", "later"))
+    gateway.crash("a-0", guilty, earlier)
+    assert gateway.suspects.find_barred_launches(earlier) == ["a-1"]
+    assert gateway.crash("b-0", guilty, later)["guilty"].is_proven
+    for innocent in (earlier, later):
+        assert gateway.suspects.find_refusal(innocent) is None
+        assert not gateway.suspects.find_barred_launches(innocent)
 
 
-async def test_prefill_crash_is_blamed_despite_a_late_notice() -> None:
-    """Its half of the attempt is over with the connection: the attempt needs that worker no more."""
+async def test_suspects_start_one_after_another() -> None:
     gateway = Gateway()
-    guilty = gateway.stream("guilty", launch="d-1")
-    other = gateway.stream("other")
-    gateway.mark(guilty=3)
-    gateway.replays.start_trial(guilty, ["d-1", "p-1"])
-    gateway.replays.on_failure(guilty, eof("p-1"))
-    gateway.replays._check_trials()
-    gateway.end_launch("p-1", other)
-    assert gateway.marks["guilty"] == 4
-    assert "other" not in gateway.marks
+    first, second = map(gateway.new_request, ("first", "second"))
+    gateway.crash("a-0", first, second)
+    gateway.suspects.note_sent(first)
+    assert gateway.suspects.must_wait(second)
+    first.tokens = [1] * PROOF_TOKENS
+    assert not gateway.suspects.must_wait(second)
+
+
+async def test_suspects_of_two_gateways_are_not_called_poison(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
+    first = Gateway()
+    second = Gateway(verdicts=first.history.verdicts)
+    streams = {first: first.new_request("one"), second: second.new_request("other")}
+    for launch in ("a-0", "b-0"):
+        for gateway, stream in streams.items():
+            gateway.history._clear_caches()  # as its watch would
+            gateway.replays.update_peers(PeerLoad(2))
+            gateway.crash(launch, stream)
+        first.history._clear_caches()
+        await asyncio.sleep(0.05)
+    assert [gateway.events[-1][1].is_proven for gateway in streams] == [False, False]
+
+
+async def test_one_of_a_burst_is_poison_only_after_a_third_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+    gateway = Gateway()
+    guilty, *others = (gateway.new_request(str(number)) for number in range(20))
+    gateway.crash("a-0", guilty, *others)
+    assert not gateway.crash("b-0", guilty)["0"].is_proven
+    later = stamp.now_ms() + 1000 * DOUBTFUL_REFUSAL_SECONDS
+    monkeypatch.setattr(crash_history, "now_ms", lambda: later + 1)
+    assert gateway.suspects.find_refusal(guilty) is None
+    assert gateway.crash("b-1", guilty)["0"].is_proven
+
+
+async def test_verdict_of_release_0_4_0_holds() -> None:
+    gateway = Gateway()
+    record = PoisonRecord(digest="s", model="m", is_refused=True, marks=5, prompt_tokens=3, launches=("a-0",))
+    gateway.history.verdicts.put("s", record)
+    assert gateway.suspects.find_refusal(gateway.new_request("s")).is_proven
 
 
 def test_broken_connection_history_is_bounded() -> None:
@@ -205,96 +228,8 @@ def test_broken_connection_history_is_bounded() -> None:
     assert len(gateway.replays._breaks["a-1"]) <= module.NOTICE_WINDOW
 
 
-async def test_ended_suspect_frees_the_launch() -> None:
-    gateway = Gateway()
-    first = gateway.stream("first")
-    second = gateway.stream("second")
-    gateway.mark(first=3, second=3)
-    gateway.replays.start_trial(first, ["a-1"])
-    assert gateway.trials.find_barred_launches(second) == ["a-1"]
-    del gateway.streams["first"]
-    gateway.trials.closed(first)
-    assert not gateway.trials.find_barred_launches(second)
-
-
-async def test_engine_shared_with_a_peer_condemns_nobody(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
-    for load, guilty in (({"a-1": 1}, False), ({"b-1": 1}, True)):
-        gateway = Gateway()
-        suspect = gateway.stream("suspect")
-        gateway.mark(suspect=4)
-        gateway.replays.start_trial(suspect, ["a-1"])
-        gateway.update_peers(PeerLoad(2))
-        gateway.end_launch("a-1", suspect)
-        gateway.update_peers(PeerLoad(2, load=load))  # the report comes after the notice
-        await asyncio.sleep(0.05)
-        assert isinstance(dict(gateway.events)["suspect"], ev.Condemned) is guilty
-
-
-async def test_mark_is_remembered_if_the_client_leaves_before_the_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
-    gateway = Gateway()
-    stream = gateway.stream("s")
-    stream.finish_reason = ""
-    stream.state.owned = True
-    gateway.mark(s=1)
-    gateway.update_peers(PeerLoad(2))
-    gateway.end_launch("a-1", stream)
-    gateway.trials.closed(gateway.streams.pop("s"))
-    await asyncio.sleep(0.05)
-    _, remembered = gateway.trials.history.remember.call_args.args
-    assert (remembered.marks, gateway.marks) == (2, {})
-
-
 async def test_refused_connection_is_no_evidence() -> None:
     gateway = Gateway()
-    gateway.replays.on_failure(gateway.stream("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
+    gateway.replays.on_failure(gateway.new_request("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
     gateway.end_launch("a-1")
     assert gateway.marks == {}
-
-
-async def test_crash_in_a_peers_trial_adds_no_mark(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
-    gateway = Gateway()
-    stream = gateway.stream("s")
-    gateway.mark(s=2)
-    gateway.update_peers(PeerLoad(2, trials={"a-1": [2, 2]}))
-    gateway.end_launch("a-1", stream)
-    await asyncio.sleep(0.05)
-    ((_, event),) = gateway.events
-    assert gateway.marks == {"s": 2} and not event.spends
-
-
-def test_gateways_report_and_avoid_trials() -> None:
-    gateway = Gateway()
-    lone = gateway.stream("lone")
-    other = gateway.stream("other")
-    gateway.mark(lone=3, other=1)
-    gateway.update_peers(PeerLoad(2, trials={"b-1": [2]}))
-    assert gateway.trials.find_barred_launches(lone) == ["b-1"] and not gateway.trials.find_barred_launches(other)
-    gateway.trials.start(lone, ["a-1"])
-    assert gateway.trials.report_trials() == {"a-1": [3]}
-
-
-async def test_marks_survive_a_takeover() -> None:
-    old = Gateway()
-    new = Gateway()
-    stream = old.stream("s")
-    stream.state.committed = 40
-    old.end_launch("a-1", stream)
-    new.replays.take_over(new.stream("s"), *old.replays.get_crash_marks(stream))
-    assert new.marks == {"s": 1} and new.replays.get_crash_marks(new.streams["s"]) == (1, 40)
-
-
-def test_the_last_trial_waits_for_the_launch_that_other_gateways_leave_alone():
-    def make_engine(launch, *, is_idle=True, is_reserved=False):
-        return Engine(launch=launch, role="unified", is_ready=True, is_idle=is_idle, is_reserved=is_reserved, trials=[])
-
-    suspect = Suspect(4)
-    engines = [make_engine("busy", is_idle=False), make_engine("new")]
-    assert find_barred(suspect, engines, 1, "unified", is_coming=True) == ["busy", "new"]
-    assert find_barred(suspect, engines, 1, "unified", is_coming=False) == ["busy"]
-    engines.append(make_engine("kept", is_reserved=True))
-    assert find_barred(suspect, engines, 1, "unified", is_coming=False) == ["busy", "new"]
