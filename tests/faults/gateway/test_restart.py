@@ -300,7 +300,8 @@ async def test_drain_and_undrain_wait_for_a_gateway_to_register_again(site: Site
     for arguments, status in ((("drain", "--yes"), 503), (("undrain",), 200)):
         process.send_signal(signal.SIGSTOP)
         try:
-            await cluster.store.txn([], [Delete(cluster.keys.gateway("edge"))])  # as when its lease expires
+            while await site.phases():  # its last write may still be on its way
+                await cluster.store.txn([], [Delete(cluster.keys.gateway("edge"))])  # as when its lease expires
             command = asyncio.create_task(cluster.cli(*arguments, "gateway/edge"))
             # A command that starts later takes as long to reach etcd, however slow the machine is.
             assert await site.phases() == []
