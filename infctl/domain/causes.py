@@ -210,6 +210,7 @@ _ARGUMENT_ERRORS = {
 # what SGLang's main process prints before it kills its children and itself
 _CHILD_FAILED = re.compile(r"sigquit received|received sigquit|died during initialization|warmup error", re.IGNORECASE)
 _EXCEPTION = "hit an exception"  # after this, too, SGLang may kill its own processes
+_TERMINATED = "SIGTERM received."  # SGLang then finishes its requests, and exits with code 0
 _CHILD_EXIT = re.compile(r"Subprocess .* crashed with exit code (-?\d+)")  # by SGLang's watchdog
 _OUTSIDE_SIGNALS = (-1, -2, -9, -15)  # HUP, INT, KILL and TERM; no fault of a process raises them
 _TRACEBACK = "Traceback (most recent call last):"
@@ -290,7 +291,8 @@ def precedence(exit_code: int | None, output: str) -> Precedence:
     has_own_exception = _EXCEPTION in output and not lost_peer
     before_cleanup, *cleanup = _CHILD_FAILED.split(output, maxsplit=1)
     child_codes = {int(code) for code in _CHILD_EXIT.findall(before_cleanup)}
-    if not has_own_exception and not child_codes.isdisjoint(_OUTSIDE_SIGNALS):
+    has_reported_signal = _TERMINATED in before_cleanup or not child_codes.isdisjoint(_OUTSIDE_SIGNALS)
+    if has_reported_signal and not has_own_exception:
         return Precedence.KILLED
     if not has_own_exception and not cleanup and exit_code is not None and exit_code < 0 and exit_code != _SIGABRT:
         return Precedence.KILLED if exit_code in _OUTSIDE_SIGNALS else Precedence.SIGNALLED

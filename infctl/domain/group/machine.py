@@ -356,7 +356,8 @@ def _reset_budget(group: Group) -> Group:
 def _mark_ending(group: Group, now: float, reason: str, evidence: str, *, was_killed: bool = False) -> Group:
     """A kill counts only against a spec that has never served, whose loads a memory watchdog may keep ending."""
     served = now - group.ready_at if group.ready_at is not None else 0.0
-    counted_as = Cause.OPERATOR if was_killed and group.has_served else reason
+    is_excused = was_killed and group.has_served and group.policy.attempts > 0  # with none, no restart is wanted
+    counted_as = Cause.OPERATOR if is_excused else reason
     failures = _failures_of(group).with_end(group.policy, counted_as, now, served)
     ending = replace(
         group,

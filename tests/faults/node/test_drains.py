@@ -402,7 +402,7 @@ async def test_a_restart_clears_failed(tmp_path: Path) -> None:
     async with running(tmp_path, ["a"], tp=1, sim=SIM, **one_attempt) as cluster:
         for _ in range(2):
             (endpoint,) = await cluster.ready("a")
-            (await cluster.tree("a"))[0].kill()
+            (await cluster.tree("a"))[0].send_signal(signal.SIGSEGV)
             await until(lambda e=endpoint: is_replaced(cluster, e.launch), 20, "the endpoint goes")
         await until(lambda: phase_is(cluster, "failed"), 20, "given up")
         code, out, err = await cluster.cli("restart", "group/a", "--yes", timeout=60)

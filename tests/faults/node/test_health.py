@@ -184,7 +184,7 @@ async def test_crash_loop_fails_until_spec_changes(cluster: Cluster) -> None:
     for _ in range(1 + restart.attempts):
         launch = (await cluster.ready(not_launch=launch)).launch
         first = first or cluster.footprint()
-        os.kill(cluster.noded.pid("a", "scheduler_TP0"), signal.SIGKILL)
+        os.kill(cluster.noded.pid("a", "scheduler_TP0"), signal.SIGSEGV)
     assert first is not None
     failed = await cluster.status(phase="failed", seconds=60.0)
     assert failed.reason == "process-exited"

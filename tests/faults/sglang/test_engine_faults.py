@@ -199,15 +199,23 @@ async def test_a_crash_of_the_real_engine_is_no_kill(cluster: Cluster, fault: st
     if fault == "exception":  # a request that the gateway would refuse
         endpoint = await cluster.read_record(cluster.keys.endpoint("a"), EndpointRecord)
         secret = await cluster.read_record(cluster.keys.secret("a"), Secret)
-        request = {"input_ids": [5], "sampling_params": {"max_new_tokens": 2}, "token_ids_logprob": [10**9]}
+        request = {"text": "", "sampling_params": {"max_new_tokens": 1}}
         async with aiohttp.ClientSession(headers={"authorization": f"Bearer {secret.api_key}"}) as http:
             with contextlib.suppress(aiohttp.ClientError):
-                response = await http.post(f"{endpoint.url}/generate", json=request | {"return_logprob": True})
+                response = await http.post(f"{endpoint.url}/generate", json=request)
                 assert response.status != 400, await response.text()
     else:
         (await cluster.rank("a", 1)).send_signal(signal.SIGSEGV)
     notice = await wait_for_notice(cluster, before, 30.0)
     assert is_unexplained(notice.reason, notice.precedence), notice
+
+
+@pytest.mark.long
+async def test_sigterm_to_the_real_engine_is_a_kill(cluster: Cluster) -> None:
+    before = cluster.footprint("a")
+    (await cluster.tree("a"))[0].terminate()
+    notice = await wait_for_notice(cluster, before, 60.0)
+    assert is_external(notice.reason, notice.precedence), notice
 
 
 @pytest.mark.long

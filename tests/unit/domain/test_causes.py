@@ -156,6 +156,7 @@ CLEANUP = "SIGQUIT received. signum=None, frame=None. It usually means one child
     [
         (-9, ARGUMENTS, Precedence.KILLED),
         (-15, "", Precedence.KILLED),
+        (0, "SIGTERM received. signum=None frame=None. Draining requests and shutting down...", Precedence.KILLED),
         (-9, PEER_LOST, Precedence.KILLED),
         (None, CHILD_KILLED + CLEANUP, Precedence.KILLED),
         (-11, "", Precedence.SIGNALLED),

@@ -192,6 +192,7 @@ class GroupLoop:
     def _count_failed_starts(self) -> None:
         state = self.state
         launch = self.executor.launch
+        launch = launch if launch and launch.name == state.launch else None
         is_new_spec = state.phase is Phase.CLAIMING and state.wanted != state.running
         if state.phase in (Phase.IDLE, Phase.READY) or is_new_spec:
             self._failed_starts = 0
