@@ -48,6 +48,7 @@ def test_the_manual_has_the_sentence(allowance):
         ("poison", {}, ()),
         ("journal_impossible", {}, ()),
         ("unavailable", {}, ()),
+        ("unavailable", {"message": "it may have crashed an engine", "pool": "gateway"}, (Kind.POISON, Kind.OVERLOAD)),
         ("unavailable", {"action": Action.IDEMPOTENT}, VALKEY_OUTAGES),
         ("unavailable", {"action": Action.CANCEL, "earlier": ELSEWHERE}, ETCD_OUTAGES + VALKEY_OUTAGES),
         ("unavailable", {"action": Action.CANCEL, "earlier": replace(ELSEWHERE, end=90)}, ETCD_OUTAGES),

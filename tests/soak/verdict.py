@@ -24,6 +24,7 @@ MIGRATION_LIMIT = 3
 DETACH_GRACE_SECONDS = 15.0
 CATCH_UP_SECONDS = 10.0
 UNKNOWN_LAUNCH_SECONDS = 30.0
+DOUBTFUL_REFUSAL_SECONDS = 600.0
 WRITE_SECONDS = 1.0  # a background write takes up to 0.25 s on an idle machine
 
 MIN_LIMIT = 16  # one fault may hit every client at once, however short the run
@@ -68,6 +69,12 @@ def _lost_its_gateway(exchange: Exchange, timeline: Timeline) -> bool:
 def _was_cancelled_by_takeover(exchange: Exchange, timeline: Timeline) -> object:
     may_lack_lease = timeline.find(ETCD_OUTAGES, exchange) or _find_owner_faults(exchange, timeline)
     return exchange.has_cancelled and may_lack_lease
+
+
+def _may_have_crashed_an_engine(exchange: Exchange, timeline: Timeline) -> object:
+    """Only requests crash engines in a soak. A kill must make no suspect."""
+    crashes = timeline.find((Kind.POISON, Kind.OVERLOAD), exchange, [exchange.pool], DOUBTFUL_REFUSAL_SECONDS)
+    return "may have crashed" in exchange.message and crashes
 
 
 def _cannot_leave_lost_worker(exchange: Exchange, timeline: Timeline) -> bool:
@@ -223,6 +230,14 @@ ALLOWANCES = (
         "concepts/admission.md",
         "What the pool cannot hold is rejected with a retry time.",
         _met_overload,
+    ),
+    Allowance(
+        "likely cause of a crash",
+        ("unavailable",),
+        "concepts/crashes.md",
+        "Otherwise it fails with `unavailable` after 30 s, and a retry at once.",
+        _may_have_crashed_an_engine,
+        share=0.02,
     ),
     Allowance(
         "poison prompt",

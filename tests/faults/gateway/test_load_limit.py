@@ -12,6 +12,7 @@ import pytest
 from infctl.store.records.poison import LoadLimitRecord
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
+from tests.support.clusters.one_replica import one_group
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
@@ -87,3 +88,25 @@ async def test_raising_too_far_costs_one_engine_and_no_request(tmp_path):
         assert SAFE_LOAD - 2 <= (await read_limit(cluster)).limit <= SAFE_LOAD
         assert len(await cluster.faults()) == crashes + 1 <= 6
         assert set(outcomes) == {"completed"}
+
+
+@pytest.mark.simulated
+async def test_load_that_grows_slowly_is_limited_although_a_request_was_blamed(tmp_path):
+    """The request that is one too many looks like poison."""
+
+    async def send(number):
+        await asyncio.sleep(number)
+        prompt = [20 + number]
+        while True:
+            seen = await watch(cluster.url, body(prompt=prompt, tokens=2000), timeout=300)
+            if seen.error and not seen.error["retryable"]:
+                prompt.append(5)
+            await asyncio.sleep(0.5)
+
+    async with one_group(tmp_path, *SIM, "--sim-steps-per-turn", "8", delay=2) as cluster, asyncio.TaskGroup() as tasks:
+        senders = [tasks.create_task(send(number)) for number in range(SAFE_LOAD + 1)]
+        assert (await until(lambda: read_limit(cluster), 120, "the pool has a limit")).limit <= SAFE_LOAD
+        await asyncio.sleep(10)
+        assert await read_limit(cluster) and len(await cluster.faults()) == 3
+        for sender in senders:
+            sender.cancel()

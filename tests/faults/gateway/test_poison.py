@@ -12,6 +12,7 @@ from infctl.store.codec import decode
 from infctl.store.records.poison import PoisonRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
+from tests.support.clusters.one_replica import post
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
@@ -169,6 +170,17 @@ async def test_suspect_that_finishes_leaves_no_record(tmp_path):
         assert "stream.suspected" in cluster.log("gateway")
         await asyncio.sleep(1)
         assert not (await cluster.store.range(cluster.keys.poison_requests)).kvs
+
+
+@pytest.mark.simulated
+async def test_embedding_request_outlasts_a_crash(tmp_path):
+    async with running(tmp_path, tp=1, sim=("--is-embedding", "--sim-prefill-rate", "100")) as cluster:
+        request = {"model": "tiny", "input": [5] * 100}
+        answer = asyncio.create_task(post(cluster.url, "/v1/embeddings", request, {"x-infctl-group": "a"}))
+        await asyncio.sleep(0.5)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert (await answer).status_code == 200
+        assert "stream.suspected" in cluster.log("gateway")
 
 
 @pytest.mark.simulated

@@ -112,8 +112,8 @@ class CrashHistory:
             self._refused_launches = [record.launches for record in self._list_refused()]
         return {launch for launches in self._refused_launches if new_crash not in launches for launch in launches}
 
-    def list_poisoned_launches(self) -> set[str]:
-        return {launch for record in self.verdicts.records.values() if record.is_refused for launch in record.launches}
+    def is_poisoned(self, launch: str) -> bool:
+        return any(record.is_refused and launch in record.launches for record in self.verdicts.records.values())
 
     def digest(self, stream: Stream) -> str:
         """Identify what the engine gets, apart from the seed, which the gateway may have drawn."""

@@ -18,7 +18,6 @@ from infctl.domain.causes import Cause
 from infctl.domain.routing.load_limit import (
     END_FACTOR,
     EVIDENCE_SECONDS,
-    MIN_CRASHES,
     Crash,
     find_evidence,
     lower_limit,
@@ -37,7 +36,7 @@ from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 
 log = structlog.get_logger()
 TICK_SECONDS = 1.0  # limits change over minutes
-MAX_LAUNCHES = 32  # in a record; enough that a few poison requests do not explain them all
+MAX_LAUNCHES = 32  # in a record, as evidence for the operator
 SUSTAINED_TICKS = 5  # longer than a peer's report may be old, and than a crash takes to be noticed
 
 
@@ -73,16 +72,16 @@ class LoadLimits:
 
     def on_crash(self, notice: FaultNotice, load: int) -> None:
         """Weigh an unexplained exit of an engine that had `load` requests from all gateways."""
-        poisoned = self.history.list_poisoned_launches()
-        if (group := self.launches.groups.get(notice.group)) is None or notice.launch in poisoned:
+        if (group := self.launches.groups.get(notice.group)) is None:
             return
         name = _name_limit(group)
         current = self.verdicts.records.get(name)
         evidence = self._evidence[name]
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
-        evidence.crashes = [crash for crash in evidence.crashes if crash.launch not in poisoned]
         running = min(load, group.max_running or evidence.max_running or load)
         evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory))
+        if self.history.is_poisoned(notice.launch):
+            return  # It counts only if crashes go on without that request, which may have been just one too many.
         sustained = max(evidence.sustained_at, default=0)
         groups = len(self._list_groups()[name])
         crashes = find_evidence(evidence.crashes, sustained, groups, current.limit if current else 0)
@@ -146,9 +145,7 @@ class LoadLimits:
         # a launch keeps its own cap until it is restarted
         caps += [endpoint.max_running for group in groups if (endpoint := self.table.of_group(group.name))]
         highest = min(END_FACTOR * record.crash_load, max(caps, default=0))
-        unexplained = set(record.launches) - self.history.list_poisoned_launches()
-        was_poison = len(unexplained) < min(MIN_CRASHES, len(record.launches))
-        if record.limit >= highest or was_poison or record.has_expired(now_ms()):
+        if record.limit >= highest or record.has_expired(now_ms()):
             self.verdicts.delete(name)
             log.info("pool.load_limit_ended", pool=record.pool)
             return

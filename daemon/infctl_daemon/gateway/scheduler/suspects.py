@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from weakref import WeakKeyDictionary
 
 import structlog
 
@@ -28,13 +29,13 @@ NOT_REPLAYED = "it may have crashed the only replica, so it was not sent again"
 
 @dataclass(eq=False)
 class Suspects(StreamObserver):
-    """`evidence` has the live streams that were in a crash, or whose request was."""
+    """`evidence` has the streams that were in a crash, or whose request was. Their clients may have left by then."""
 
     context: GatewayContext
     table: RoutingWatcher
     launches: LaunchWatch
     history: CrashHistory
-    evidence: dict[Stream, Suspect] = field(default_factory=dict)
+    evidence: WeakKeyDictionary[Stream, Suspect] = field(default_factory=WeakKeyDictionary)
     _last_sent: dict[str, Stream] = field(default_factory=dict)  # by model
     _waiting_since: dict[Stream, float] = field(default_factory=dict)
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
@@ -162,6 +163,6 @@ class Suspects(StreamObserver):
     def stats(self) -> dict[str, object]:
         starting = [stream.attempt for stream in self._last_sent.values() if self.is_suspected(stream)]
         return {
-            "suspects": sum(map(self.is_suspected, self.evidence)),
+            "suspects": sum(self.is_suspected(stream) and not stream.ended.is_set() for stream in self.evidence),
             "trials": {attempt.placement.launch: 1 for attempt in starting if attempt is not None},
         }
