@@ -27,6 +27,7 @@ from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.store.etcd import BINARIES, live_etcd
 
 MODEL = "model"
+BROKEN_FILE = "broken"  # no engine starts while it exists
 SLOTS = 256
 MAX_ENGINES = 4  # the balancer watches so many ports
 RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
@@ -45,7 +46,7 @@ class Fleet(contextlib.AsyncExitStack):
         self.other_urls: list[str] = []
         self.folder = folder
         self.replicas = replicas
-        self._engine_args = list(engine_args)
+        self._engine_args = [*engine_args, "--sim-fail-start-if", str(folder / BROKEN_FILE)]
         write_model(folder / MODEL, context=262_144)
 
     async def count_ready(self, http: aiohttp.ClientSession) -> int:
@@ -79,8 +80,8 @@ class Fleet(contextlib.AsyncExitStack):
         children = psutil.Process(self._find_engine(number)).children()
         return next(child for child in children if "scheduler" in child.cmdline()[0])
 
-    async def kill_engine(self, number: int) -> None:
-        self._find_rank(number).kill()
+    async def kill_engine(self, number: int, signal_number: int = signal.SIGKILL) -> None:
+        self._find_rank(number).send_signal(signal_number)
 
     async def freeze_engine(self, number: int, seconds: float) -> None:
         rank = self._find_rank(number)

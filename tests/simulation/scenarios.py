@@ -6,13 +6,11 @@ import asyncio
 
 import aiohttp
 
-from infctl_daemon.engine.sim.model import SPECIALS
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import Fleet
 from tests.simulation.scenario import REFERENCE_COSTS, Scenario
-from tests.soak.workload import POISON_BYTE
+from tests.simulation.verdicts import POISON, VERDICT_SCENARIOS
 
-POISON = len(SPECIALS) + POISON_BYTE
 LONG_WARM_UP = 20.0  # seconds; the first steps of all agents must be over before the fault, also on one replica
 LONG_ANSWERS = Agents(9, context_tokens=700, output_tokens=600)
 
@@ -79,4 +77,5 @@ SCENARIOS = {
         warm_up_seconds=25,
         seconds=100,
     ),
+    **VERDICT_SCENARIOS,
 }
