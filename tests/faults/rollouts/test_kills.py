@@ -61,4 +61,4 @@ async def test_three_crashes_still_revert(tmp_path):
         group = await roll_out(cluster)
         for _ in range(3):
             await end_engine(cluster, group, signal.SIGSEGV)
-        await cluster.settled("reverted")
+        assert group not in await cluster.settled("reverted")
