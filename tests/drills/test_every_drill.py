@@ -45,3 +45,13 @@ def test_shipped_drills_pass(tmp_path_factory: pytest.TempPathFactory, monkeypat
         assert json.dumps(reports["burst"]).count("served, ahead of") == 2  # neither check was skipped
     assert process.returncode == 0, process.stderr
     assert living(tmp_path) == []
+
+
+@pytest.mark.simulated
+def test_frozen_rank_may_outlast_its_drill(tmp_path_factory, monkeypatch):
+    """Its daemon waits that long if the engine takes minutes to start."""
+    monkeypatch.setattr("infctl.client.drill.target.ETCD_MEMBERS", 1)
+    monkeypatch.setattr("infctl.domain.group.heartbeat.MIN_STOPPED_SECONDS", 120)
+    code, report, output = Dev(tmp_path_factory.mktemp("d")).drill("freeze-rank", "--fresh")
+    assert (code, failed(report)) == (0, []), output
+    assert "0 of 1 launches replaced" in json.dumps(report)

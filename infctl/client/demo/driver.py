@@ -35,6 +35,7 @@ from infctl.store.records.cluster import EndpointRecord, Generation, GroupStatus
 # shares no prefix with the canary or the background requests, so it is not cached
 _PROMPT = "Every client follows one stream, and the worker"
 _QUESTION = "Explain in detail, step by step, how bread is made."  # yields a long response
+_FROZEN_SECONDS = 330.0  # a frozen rank is killed after as long as its start took, at the latest at the hang deadline
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +204,8 @@ class Demo:
     ) -> GroupLaunch:
         """Return the group's registration, waiting for a new launch if a fault was injected."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + (30.0 if injected is not None else 0.0)
+        seconds = _FROZEN_SECONDS if self.options.fault is Fault.FREEZE_RANK else 30.0
+        deadline = loop.time() + (seconds if injected is not None else 0.0)
         while True:
             with contextlib.suppress(StoreError):
                 current = await self._current_launch(store, cluster, group)

@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import psutil
+
 from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.doctor_watch import DoctorWatch
 from infctl.client.drill.endpoints import EndpointWatcher
@@ -26,6 +28,7 @@ from infctl.domain.errors import Conflict, InfctlError
 
 HOLD_S = 20.0  # the keeper reverts a fault on its own this long after it is due
 LEASE_SLACK_S = 12.0  # leases expire late on a busy machine
+EXIT_POLL_S = 0.2  # little beside the 10 s for which a frozen rank lives at least
 STREAMS_S = 10.0  # wait for streams to run on the target
 RECOVERY_S = 30.0  # wait for recovery from the previous fault
 NAMED_S = 15.0  # the daemons' slowest check, of a KV store, runs every 10 s; less than HOLD_S
@@ -101,9 +104,13 @@ class FaultInjector:
         index = len(self.hits)
         self.hits.append(hit)
         self.evidence.append(evidence)
-        is_frozen_launch = bool(hit.launches) and hit.undo is Undo.THAW  # it is killed, not thawed
-        if number in self._held and not is_frozen_launch:
-            if hit.unlisted:
+        if number in self._held:
+            if hit.launches and hit.undo is Undo.THAW:
+                if await _wait_for_exit(hit, fault.lasts):
+                    return
+                await self.wait_until_named(hit)
+                self.expected.difference_update(hit.launches)  # its daemon has waited for it
+            elif hit.unlisted:
                 self.evidence[index] = ""  # the cut alone proves nothing
                 self.evidence[index] = await _wait_for_expiry(frozenset(hit.unlisted), context.endpoints, fault.lasts)
             elif hit.pool:
@@ -170,6 +177,16 @@ class FaultInjector:
 
     def _event(self, kind: str, number: int) -> asyncio.Event:
         return self._keeper_events.setdefault((kind, number), asyncio.Event())
+
+
+async def _wait_for_exit(hit: Hit, seconds: float) -> bool:
+    """Return whether the frozen processes have been killed within `seconds`."""
+    deadline = time.monotonic() + seconds
+    while any(psutil.pid_exists(process.pid) for process in hit.processes):
+        if time.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(EXIT_POLL_S)
+    return True
 
 
 async def _wait_for_expiry(groups: frozenset[str], endpoints: EndpointWatcher, seconds: float) -> str:

@@ -22,9 +22,11 @@ def expect_finding(hit: Hit) -> str:
     match hit.fault.act, hit.fault.part:
         case Act.XID_79, _:
             return rf"gpus: .*{target}|faults: .*{re.escape(hit.launches[0])} .*Xid 79"
-        case act, Part.RANK | Part.WORKER | Part.PREFILL | Part.DECODE:
+        case Act.FREEZE, Part.RANK | Part.WORKER | Part.PREFILL | Part.DECODE:
+            return rf"faults: .*{re.escape(hit.launches[0])} .*: hang|groups: .*{target}.* is suspect"
+        case _, Part.RANK | Part.WORKER | Part.PREFILL | Part.DECODE:
             # by its launch, so that neither an earlier fault counts nor a quick recovery hides this one
-            return rf"faults: .*{re.escape(hit.launches[0])} .*: {'hang' if act is Act.FREEZE else 'process-exited'}"
+            return rf"faults: .*{re.escape(hit.launches[0])} .*: process-exited"
         case Act.FULL_DISK, _:
             return "hosts: .* cannot be written"
         case Act.FREEZE, Part.DAEMON:

@@ -14,7 +14,7 @@ from statistics import fmean
 
 from infctl.domain.drill.diagnosis import expect_finding, is_hidden
 from infctl.domain.drill.model import Act, Expectations, Part
-from infctl.domain.drill.plan import Hit
+from infctl.domain.drill.plan import Hit, Undo
 from infctl.domain.request.prefill import MIN_PREFILL_SECONDS
 
 MIN_WAITING = 8  # with fewer requests in the queue, their order proves nothing
@@ -183,7 +183,8 @@ def _check_effect(hit: Hit, effect: str, facts: Observations) -> Check:
     if hit.launches:
         replaced = [launch for launch in hit.launches if launch in facts.replaced]
         moved = sum(answer.recomputed > 0 for answer in facts.answers)
-        holds = len(replaced) == len(hit.launches) and (moved > 0 or not hit.moves)
+        may_go_on = hit.undo is Undo.THAW  # a daemon waits for a frozen rank as long as a new start would take
+        holds = (len(replaced) == len(hit.launches) or may_go_on) and (moved > 0 or not hit.moves)
         summary = f"{len(replaced)} of {len(hit.launches)} launches replaced, {moved} streams moved"
         if hit.source:  # requests without a token recompute nothing that their clients could see
             return Check(

@@ -7,8 +7,9 @@
     canary     a few tokens, compared          no answer: output is stalled; a wrong one: output is corrupt
 
 Invariants (R6, ADR 12): a failed check only changes routing. The launch ends at once on independent proof: a second
-wrong answer, a lost host together with a stall, or a rank stopped by a signal. A stall alone ends it after
-`policy.hang` seconds. A canary that was shed, or that timed out while the engine was busy or stalled, is inconclusive.
+wrong answer, or a lost host together with a stall. A stall alone ends it after `policy.hang` seconds, and a rank that a
+signal has stopped after `policy.stopped`.
+A canary that was shed, or that timed out while the engine was busy or stalled, is inconclusive.
 While half of four or more groups look bad, nothing is withdrawn. Each layer has at most one check in flight.
 """
 
@@ -19,7 +20,7 @@ from dataclasses import dataclass, replace
 from infctl.domain.causes import Cause
 from infctl.domain.group import health_events as ev
 from infctl.domain.group.health_events import HealthEffect, HealthEvent, Layer, Reason
-from infctl.domain.group.heartbeat import STOPPED_SECONDS, Heartbeat, StoppedRanks
+from infctl.domain.group.heartbeat import MIN_STOPPED_SECONDS, Heartbeat, StoppedRanks
 from infctl.domain.group.restart import chance
 from infctl.domain.model import Limits
 
@@ -41,7 +42,7 @@ class LayerPolicy:
 class HealthPolicy:
     """`exact`: the engine is deterministic under any load. `room`: its limit of running requests.
 
-    `hang`: seconds of stall after which the launch ends.
+    `hang`: seconds of stall after which the launch ends. `stopped`: the same for a rank that a signal has stopped.
     """
 
     process: LayerPolicy = LayerPolicy(interval=1.0, timeout=0.5, jitter=0.0, failures=3)
@@ -51,12 +52,13 @@ class HealthPolicy:
     exact: bool = False
     room: int = 1
     hang: float = 300.0
+    stopped: float = MIN_STOPPED_SECONDS
 
     def of(self, layer: Layer) -> LayerPolicy:
         return {Layer.PROCESS: self.process, Layer.MODEL: self.model, Layer.CANARY: self.canary}[layer]
 
 
-def policy_of(limits: Limits, *, exact: bool, room: int, hang: float) -> HealthPolicy:
+def policy_of(limits: Limits, *, exact: bool, room: int, hang: float, stopped: float) -> HealthPolicy:
     """Derive intervals and timeouts from the cluster's poll interval and stall time."""
     poll = limits.loads_poll
     stall = limits.stall
@@ -69,6 +71,7 @@ def policy_of(limits: Limits, *, exact: bool, room: int, hang: float) -> HealthP
         exact=exact,
         room=room,
         hang=hang,
+        stopped=stopped,
     )
 
 
@@ -201,7 +204,7 @@ def _find_hang_evidence(health: Health, now: float) -> str:
     """Return the evidence that ends the launch after a poll, or "" if there is none."""
     progress = health.progress
     stall = progress.evidence(now) if progress.suspect(now) else ""
-    if stopped := health.stopped.evidence(now):
+    if stopped := health.stopped.evidence(now, health.policy.stopped):
         return "; ".join(filter(None, (stall, stopped)))
     if stall and health.lost and not health.hold:
         return f"{stall}; {_describe_lost_hosts(health)}"
@@ -214,7 +217,7 @@ def _find_hang_evidence(health: Health, now: float) -> str:
 
 def kill_deadline(health: Health, now: float) -> float | None:
     """Return when the launch will be ended unless it recovers; None if it is not stalled."""
-    deadlines = [health.stopped.since + STOPPED_SECONDS] if health.stopped.ranks else []
+    deadlines = [health.stopped.since + health.policy.stopped] if health.stopped.ranks else []
     if health.progress.suspect(now):
         # if polls of many groups get no answer, the fault may be this daemon's
         may_be_local_fault = health.hold and health.process.failures

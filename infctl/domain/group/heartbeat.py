@@ -6,9 +6,17 @@ progress, but one proves nothing: idle engines beat about once a second, and a p
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-STOPPED_SECONDS = 10.0
+MIN_STOPPED_SECONDS = 10.0  # outlasts a stack dump
+_NOT_REPEATED = ("prepare", "standby")  # stages of a start: a download, and the time until a standby was needed
+
+
+def choose_stopped_seconds(start_seconds: Mapping[str, float], hang: float) -> float:
+    """Wait for a stopped rank as long as a new start would take, but not beyond the `hang` deadline (ADR 38)."""
+    restart_seconds = sum(seconds for stage, seconds in start_seconds.items() if stage not in _NOT_REPEATED)
+    return max(MIN_STOPPED_SECONDS, min(restart_seconds, hang))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +68,8 @@ class StoppedRanks:
     def titles(self) -> str:
         return ", ".join(title for title, _ in self.ranks)
 
-    def evidence(self, now: float) -> str:
-        """Describe the stopped ranks once they prove a hang; "" before that."""
-        if not self.ranks or now - self.since < STOPPED_SECONDS:
+    def evidence(self, now: float, max_seconds: float) -> str:
+        """Describe the ranks once they have been stopped for `max_seconds`; "" before that."""
+        if not self.ranks or now - self.since < max_seconds:
             return ""
         return f"stopped by a signal for {now - self.since:.0f} s: {self.titles}"

@@ -22,7 +22,7 @@ from infctl.view.state.snapshot import Snapshot
 _CLEARED_BY: dict[str, str] = {
     Reason.LOOP_SILENT: "its event loop responds",
     Reason.STANDS_STILL: "its scheduler makes progress again",
-    Reason.RANK_STOPPED: "the rank receives SIGCONT; otherwise the launch is terminated after 10 s",
+    Reason.RANK_STOPPED: "the rank receives SIGCONT; otherwise the launch is terminated",
     Reason.NOT_READY: "the engine reports ready",
     Reason.WRONG_WEIGHTS: "it serves the weights that it was started with",
     Reason.RANKS_MISSING: "all ranks are present again",

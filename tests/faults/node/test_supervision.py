@@ -127,6 +127,21 @@ async def test_a_frozen_process_is_ended_as_a_hang(
 
 
 @pytest.mark.simulated
+async def test_a_stopped_rank_gets_as_long_as_its_start_took(cluster: Cluster) -> None:
+    await cluster.apply(cluster.spec(engine_args=["--sim-load-seconds", "20"]))
+    first = await cluster.ready()
+    rank = cluster.noded.pid("a", "scheduler_TP1")
+    os.kill(rank, signal.SIGSTOP)
+    await asyncio.sleep(17)
+    os.kill(rank, signal.SIGCONT)
+    await asyncio.sleep(5)
+    assert (await cluster.ready()).launch == first.launch
+
+    os.kill(rank, signal.SIGSTOP)
+    assert (await cluster.fault(first.launch, seconds=30.0)).reason == "hang"
+
+
+@pytest.mark.simulated
 async def test_a_suspicion_of_a_gateway_kills_nothing(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()

@@ -262,7 +262,7 @@ async def test_one_rank_of_the_real_engine_is_frozen(cluster: Cluster) -> None:
     async with stream_through_fault(cluster, "b", "a", "One rank stands still and every client") as (before, response):
         moment = time.monotonic()
         rank.send_signal(signal.SIGSTOP)
-        notice = await wait_for_notice(cluster, before, 30.0)
+        notice = await wait_for_notice(cluster, before, 330.0)  # as long as its start took, within the hang deadline
         assert notice.reason == "hang"
         await cluster.nothing_left(before, SWEPT_S)
     assert response.gap_over(moment) < MAX_GAP_S

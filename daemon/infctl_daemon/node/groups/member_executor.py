@@ -180,6 +180,7 @@ class MemberExecutor(BaseExecutor[MemberEffect, MemberEvent]):
                 if has_all_ranks(launch):
                     launch.tree.loading = False
                     launch.checked = True
+                    launch.finish_stage("engine")
                     await lifecycle.record(self._context, launch)
                     crash.point("part-loaded")
                     self._post(ev.PartLoaded(name, rank_count))

@@ -17,6 +17,7 @@ from infctl.domain.group import health as machine
 from infctl.domain.group import health_events as ev
 from infctl.domain.group.events import GroupEvent
 from infctl.domain.group.health_events import HealthEvent, Layer, Reason
+from infctl.domain.group.heartbeat import choose_stopped_seconds
 from infctl.domain.model import Role
 from infctl.store.stamp import now_ms, text_of
 from infctl_daemon.engine import roles
@@ -43,7 +44,9 @@ class HealthWatch:
         self._on_change = on_change
         spec = launch.spec
         room = choose_max_running(spec.max_running, launch.running_limit)
-        policy = machine.policy_of(context.limits, exact=spec.deterministic, room=room, hang=spec.health.hang)
+        hang = spec.health.hang
+        stopped = choose_stopped_seconds(launch.start_seconds, hang)
+        policy = machine.policy_of(context.limits, exact=spec.deterministic, room=room, hang=hang, stopped=stopped)
         self.health = machine.begin(launch.name, policy)
         self.findings = machine.findings(self.health, 0.0)
         self._timers: dict[Layer, asyncio.TimerHandle] = {}

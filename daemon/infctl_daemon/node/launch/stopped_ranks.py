@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 
-from infctl.domain.group.heartbeat import StoppedRanks
+from infctl.domain.group.heartbeat import StoppedRanks, choose_stopped_seconds
 from infctl_daemon.engine import roles
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.runtime.ticker import next_tick
@@ -25,11 +25,14 @@ def stopped_ranks(launch: Launch) -> tuple[tuple[str, int], ...]:
 
 
 async def wait_for_stopped_rank(launch: Launch, interval: float) -> str:
-    """Poll until a stopped rank proves a hang, and return the evidence."""
+    """Poll until a rank has been stopped for too long, and return the evidence."""
     loop = asyncio.get_running_loop()
     stopped = StoppedRanks()
-    while not (evidence := stopped.evidence(loop.time())):
+    evidence = ""
+    while not evidence:
         await next_tick(interval)
         if launch.checked:  # until it has loaded, the load deadline applies
             stopped = stopped.seen(stopped_ranks(launch), loop.time())
+            max_seconds = choose_stopped_seconds(launch.start_seconds, launch.spec.health.hang)
+            evidence = stopped.evidence(loop.time(), max_seconds)
     return evidence

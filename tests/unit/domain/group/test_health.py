@@ -382,10 +382,10 @@ def test_interval_jitter() -> None:
 
 
 def test_the_policy_follows_the_timers_of_the_cluster() -> None:
-    policy = policy_of(Limits(loads_poll=0.4, stall=1.2, probe=0.3), exact=True, room=7, hang=30.0)
+    policy = policy_of(Limits(loads_poll=0.4, stall=1.2, probe=0.3), exact=True, room=7, hang=30.0, stopped=20.0)
     assert (policy.process.interval, policy.process.timeout) == (0.4, 0.3)
     assert (policy.canary.timeout, policy.stall, policy.exact, policy.room) == (2.4, 1.2, True, 7)
-    assert policy_of(Limits(), exact=False, room=1, hang=300.0) == HealthPolicy(), (
+    assert policy_of(Limits(), exact=False, room=1, hang=300.0, stopped=10.0) == HealthPolicy(), (
         "the defaults are those of the cluster"
     )
 
