@@ -52,9 +52,10 @@ def cluster_of(snapshot: Snapshot) -> Cluster:
     hosts = {host.node for spec in snapshot.groups.values() for host in spec.placement}
     names = sorted({*snapshot.node_status, *snapshot.node_specs, *snapshot.node_leases, *hosts})
     weights = WeightFinder(snapshot)
+    answering = {launch for gateway in snapshot.gateways.values() for launch in gateway.unregistered}
     return Cluster(
         nodes=[_build_node(snapshot, name, f"node/{name}" in drains) for name in names],
-        groups=[_build_group(snapshot, spec, drains, loads) for spec in snapshot.groups.values()],
+        groups=[_build_group(snapshot, spec, drains, loads, answering) for spec in snapshot.groups.values()],
         pools=[_build_pool(snapshot, spec, weights) for name, spec in snapshot.pools.items() if name not in unreadable],
         unreadable_pools=unreadable,
         reserved_names=set(_reserved_names(snapshot)),
@@ -63,7 +64,9 @@ def cluster_of(snapshot: Snapshot) -> Cluster:
 
 
 def needs_load(snapshot: Snapshot) -> bool:
-    """Check whether a pool is autoscaled or changing, so that its plan depends on the gateways' figures."""
+    """Check whether a node is missing, or a pool is autoscaled or changing. Plans then need the gateways' records."""
+    if any(spec.template_hash and not snapshot.is_alive(spec.node) for spec in snapshot.groups.values()):
+        return True
     for name, pool in snapshot.pools.items():
         status = snapshot.pool_status.get(name)
         is_current = status is not None and status.spec_revision == snapshot.revision_of(snapshot.keys.pool_spec(name))
@@ -95,7 +98,11 @@ def _build_node(snapshot: Snapshot, name: str, draining: bool) -> Node:
 
 
 def _build_group(
-    snapshot: Snapshot, spec: GroupSpec, drains: dict[str, Intent], loads: dict[str, list[LaunchLoad]]
+    snapshot: Snapshot,
+    spec: GroupSpec,
+    drains: dict[str, Intent],
+    loads: dict[str, list[LaunchLoad]],
+    answering: set[str],
 ) -> Group:
     name = spec.name
     status = snapshot.group_status.get(name)
@@ -129,6 +136,7 @@ def _build_group(
         drained_by=_drained_by(snapshot, spec, drains),
         operation=_describe_operation(snapshot, spec, drains),
         stopped=hold is not None and hold.state == "drained",
+        is_answering=generation is not None and generation.launch in answering,
         fenced=target is None or target.generation.fenced,
         load=_merge_loads(loads.get(endpoint.launch, ()), endpoint.total_cache_tokens) if endpoint else Load(),
         model=endpoint.model if endpoint else "",

@@ -95,6 +95,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     reserved_groups: list[str] = msgspec.field(default_factory=list)  # only release 0.4.0 fills it
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     avoided: dict[str, str] = msgspec.field(default_factory=dict)  # ready launches that it does not choose, and why
+    unregistered: list[str] = msgspec.field(default_factory=list)  # launches that answer, but have lost their lease
     conversations: list[ConversationReport] = msgspec.field(default_factory=list)  # changed since its last record
     problems: list[GatewayProblem] = msgspec.field(default_factory=list)
     usage: list[KeyUsage] = msgspec.field(default_factory=list)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator
@@ -14,6 +15,7 @@ import pytest
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
 from infctl.store.records.cluster import EndpointRecord, Secret
+from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE
 from tests.support.clients.readapi import ask
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import Cluster, running
@@ -131,9 +133,7 @@ async def test_partitioned_gateway_learns_of_an_ended_launch(tmp_path: Path) -> 
         proxy.pass_on()
 
 
-async def test_partitioned_daemons_worker_leaves_routing(
-    tmp_path: Path,
-) -> None:
+async def test_partitioned_daemons_worker_keeps_serving(tmp_path: Path) -> None:
     etcd = await LiveEtcd(BINARIES[0], tmp_path / "etcd").start()
     cluster = Cluster(tmp_path, etcd, record=False)
     try:
@@ -146,17 +146,16 @@ async def test_partitioned_daemons_worker_leaves_routing(
             await cluster.start_gateway()
             await cluster.apply_groups(["a"], tp=1, sim=FAST)
             (a,) = await cluster.ready("a")
-            key = await key_of(cluster, "a")
             proxy.swallow()
 
             async def gone() -> bool:
                 return await cluster.endpoint("a") is None
 
             await until(gone, 20, "its registration is gone")
-            await wait_until_routable(cluster, seconds=15)
+            await asyncio.sleep(2 * UNREGISTERED_GRACE)
             status = await cluster.get(cluster.admin + "/v1/status")
-            assert status["in_doubt"] == [a.launch], "it was not forgotten: nobody vouches for it"
-            assert await answers_probe(a, key), "its engine would have been believed"
+            assert status["in_doubt"] == [a.launch]
+            assert (await watch(cluster.url, body(tokens=5))).error is None
             proxy.pass_on()
             (registered,) = await cluster.ready("a", above=a.generation)
             assert registered.launch == a.launch, "the same launch under its next generation"

@@ -137,6 +137,7 @@ class GatewayStatus:
             poison=self.replays.suspects.count_by_model(),
             crash_loads=self.replays.report_crash_loads(),
             avoided=self.load.list_avoided(),
+            unregistered=sorted(table.list_unregistered()),
             conversations=self.load.conversations.take_report(),
             problems=self.load.list_problems(),
             usage=self.usage.list_recent(),

@@ -34,7 +34,6 @@ class ProbeResult(Enum):
     """What a daemon reports about a launch."""
 
     SERVES = "serves"
-    CUT_OFF = "cut-off"  # it serves, but its daemon has lost etcd, so the group may have another owner
     OVER = "over"
     NONE = "none"  # no evidence
 
@@ -43,7 +42,6 @@ class _Serving(msgspec.Struct):
     node: str
     launch: str
     over: bool
-    lease: str = ""
 
 
 _decoder = msgspec.json.Decoder(_Serving)
@@ -138,9 +136,7 @@ class DaemonProbe:
 def _result_of(reply: _Serving, record: EndpointRecord) -> ProbeResult:
     if (reply.node, reply.launch) != (record.node, record.launch):
         return ProbeResult.NONE
-    if reply.over:
-        return ProbeResult.OVER
-    return ProbeResult.CUT_OFF if reply.lease in ("uncertain", "none") else ProbeResult.SERVES
+    return ProbeResult.OVER if reply.over else ProbeResult.SERVES
 
 
 def _is_reachable(record: EndpointRecord) -> bool:

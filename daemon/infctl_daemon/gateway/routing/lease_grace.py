@@ -3,7 +3,7 @@
 A launch is unverified if its endpoint left etcd without a fault notice (a lost lease, usually registered again soon),
 or if it came from the snapshot on disk. It gets new work only while it answers a probe with its own key and its daemon,
 if reachable, does not report it ended. Its grace period runs only while etcd is available, and not while it answers
-and its pool has nothing better. During an etcd outage the daemons of all other launches are probed too.
+and its group exists. During an etcd outage the daemons of all other launches are probed too.
 """
 
 from __future__ import annotations
@@ -142,8 +142,8 @@ class UnverifiedTable(Protocol):
         """Return the launches that are routed to only on etcd's last known state."""
         ...
 
-    def last_resorts(self) -> set[str]:
-        """Return the launches that answer, while etcd confirms none that could serve in their place."""
+    def list_unregistered(self) -> set[str]:
+        """Return the unverified launches that answer, of groups that still exist."""
         ...
 
     def over(self, launch: str) -> bool:
@@ -189,9 +189,9 @@ class LeaseGrace:
             now = loop.time()
             elapsed = now - counted_at
             counted_at = now
-            last_resorts = self._table.last_resorts()
+            answering = self._table.list_unregistered()
             for launch, state in unverified.items():
-                if self._is_store_current and launch not in last_resorts:
+                if self._is_store_current and launch not in answering:
                     state.grace_seconds -= elapsed
                 if state.grace_seconds <= 0 or now >= state.until:
                     fields = {"launch": launch, **record_fields(self._table.record(launch))}
@@ -228,9 +228,6 @@ class LeaseGrace:
                 )
                 if daemon_result is ProbeResult.OVER:
                     liveness = Liveness.REFUSED
-                elif daemon_result is ProbeResult.CUT_OFF and liveness is Liveness.ALIVE and self._is_store_current:
-                    # we reach etcd and its daemon does not, so the group's owner is unknown
-                    liveness = Liveness.SILENT
             self._table.unverified.probed(launch, liveness)
             return launch, liveness
 

@@ -67,6 +67,7 @@ class RoutingTable:
         self._views: dict[str, Endpoint] = {}
         self.known_routes: set[str] = set()  # also of past launches, so that a request can wait for the next
         self._launches: dict[str, EndpointRecord] = {}
+        self._groups: set[str] = set()  # that have a spec
         self._secrets: dict[str, Secret] = {}
         self._generations: dict[str, Generation] = {}
         self.now: Callable[[], float] = time.monotonic
@@ -369,12 +370,11 @@ class RoutingTable:
             if not self.health_of(launch).has_ended and launch not in self.unverified
         ]
 
-    def last_resorts(self) -> set[str]:
-        """Return the launches that answer, while etcd confirms none with their pool and role."""
-        records = [record for record in self._launches.values() if record.pool in self._pools]
-        confirmed = {(record.pool, record.role) for record in records if record.launch not in self.unverified}
-        unconfirmed = (record.launch for record in records if (record.pool, record.role) not in confirmed)
-        return set(filter(self.unverified.allows, unconfirmed))
+    def list_unregistered(self) -> set[str]:
+        """Return the unverified launches that answer, of groups that still exist."""
+        records = filter(None, (self._launches.get(launch) for launch, _ in self.unverified.items()))
+        wanted = (record.launch for record in records if record.group in self._groups and record.pool in self._pools)
+        return set(filter(self.unverified.allows, wanted))
 
     def quarantined(self) -> dict[str, str]:
         return {launch: health.quarantine for launch, health in self.health().items() if health.quarantine}

@@ -320,6 +320,8 @@ class RoutingWatcher(RoutingTable):
             return {self._keys.endpoint(group) for group in self._records}
         if prefix == self._keys.secrets:
             return {self._keys.secret(group) for group in self._secrets}
+        if prefix == self._keys.groups:
+            return {self._keys.group_spec(group) for group in self._groups}
         if prefix == self._keys.pools and not self._forgotten:
             statuses = {self._keys.pool_status(pool) for pool in (*self._spares, *self._histories)}
             return {self._keys.pool_spec(pool) for pool in self._pools} | statuses
@@ -348,6 +350,8 @@ class RoutingWatcher(RoutingTable):
                         pool,
                         {name: Spares(role.desired, frozenset(role.spares)) for name, role in roles if role.spares},
                     )
+                case ("groups", group, "spec"):
+                    self._groups.add(group)
                 case ("groups", group, "generation"):
                     self.put_generation(group, decode(Generation, value))
         except BadRecord as error:
@@ -359,6 +363,8 @@ class RoutingWatcher(RoutingTable):
                 self.delete_endpoint(group)
             case ("secrets", group):
                 self.delete_secret(group)
+            case ("groups", group, "spec"):
+                self._groups.discard(group)
             case ("pools", pool, "spec"):
                 self.delete_pool(pool)
             case ("pools", pool, "status"):

@@ -104,6 +104,7 @@ class Group:
     has_external_end: bool = False  # the same for the restart that is due
     failed_starts: int = 0  # the latest ones in a row that ended with `start_error`
     start_error: str = ""
+    is_answering: bool = False  # its endpoint has lost its lease, but a gateway still reaches its engine
 
     @property
     def nodes(self) -> tuple[str, ...]:

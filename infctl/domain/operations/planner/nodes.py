@@ -12,7 +12,7 @@ from math import ceil
 from infctl.domain.operations.planner.cluster import Cluster, Node
 from infctl.domain.operations.planner.timers import Timers
 
-LOST_AFTER = 60.0  # longer than a daemon's restart, and than gateways route to an endpoint without a lease (ADR 4)
+LOST_AFTER = 60.0  # longer than a daemon's restart, and than gateways keep a silent endpoint without a lease (ADR 4)
 PARTITION_SECONDS = 3600.0  # then many missing nodes are lost like any other; a stream on them has finished by then
 # A partition that heals soon should waste few loads, and these should not all read the model store at once.
 WAVE_SECONDS = 30.0

@@ -75,7 +75,8 @@ def sort_replicas(
         if group.drained_by is DrainedBy.OPERATOR and group.stopped and not is_moving:
             replicas.parked.append(group)
             continue
-        why, due = _find_trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
+        spec = revisions.get(group.template_hash, {}).get(group.role)
+        why, due = _find_trouble(group, spec, context, is_current=group.template_hash == status.target)
         if not why and group.name in failures:
             why = f"on node/{group.hosts[0].node}, {failures[group.name].why}"
             if group.is_starting:  # the cause of that failure may be gone
@@ -92,13 +93,15 @@ def sort_replicas(
     return roles
 
 
-def _find_trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str, bool]:
+def _find_trouble(group: Group, spec: RoleSpec | None, context: Context, *, is_current: bool) -> tuple[str, bool]:
     """Return why the group cannot stay where it is, and whether it is time to replace it."""
     hosts = [context.nodes.by_name[host.node] for host in group.hosts]
     for node in hosts:
         if node.name in context.nodes.lost:
-            # the owner's launch is fenced first; a live owner withdraws the endpoint itself
-            return f"node/{node.name} is lost", group.fenced or group.stopped or hosts[0].alive
+            # The owner's launch is fenced first, unless it can serve until it has been replaced (ADR 38).
+            # A live owner withdraws the endpoint itself.
+            may_serve = group.is_answering and is_current and not (node.cordoned or group.drained_by)
+            return f"node/{node.name} is lost", may_serve or group.fenced or group.stopped or hosts[0].alive
     for node in hosts:
         if node.drained:
             return f"node/{node.name} is drained", True

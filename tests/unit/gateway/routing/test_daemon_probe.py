@@ -84,13 +84,7 @@ async def running_host() -> AsyncIterator[tuple[Host, str, aiohttp.ClientSession
     ("reply", "status", "expected"),
     [
         (GOOD, 200, ProbeResult.SERVES),
-        (
-            {**GOOD, "lease": "lost"},
-            200,
-            ProbeResult.SERVES,
-        ),  # the store said so to its daemon, which therefore hears it
-        ({**GOOD, "lease": "uncertain"}, 200, ProbeResult.CUT_OFF),
-        ({**GOOD, "lease": "none"}, 200, ProbeResult.CUT_OFF),
+        ({**GOOD, "lease": "uncertain"}, 200, ProbeResult.SERVES),
         ({**GOOD, "over": True}, 200, ProbeResult.OVER),
         ({**GOOD, "over": True, "lease": "uncertain"}, 200, ProbeResult.OVER),
         ({**GOOD, "over": True}, 503, ProbeResult.NONE),
@@ -213,12 +207,11 @@ async def test_daemon_ends_an_unverified_launch(
     assert cluster.routable() == []
 
 
-async def test_cut_off_daemon_withdraws_its_launch(cluster: Cluster) -> None:
+async def test_cut_off_daemon_keeps_its_launch(cluster: Cluster) -> None:
     cluster.host.reply = {**GOOD, "lease": "uncertain"}
     await lose_lease(cluster)
-    await until(lambda: cluster.routable() == [], 15, "no longer proven")
-    cluster.host.reply = GOOD
-    await until(lambda: cluster.routable() == [LAUNCH], 15, "its daemon hears the store again")
+    await until(lambda: cluster.host.engine_probes > 15, 15, "in doubt for longer than one answer counts")
+    await cluster.wait_until_routable()
 
 
 async def test_cut_off_daemon_is_ignored_in_a_store_outage(cluster: Cluster) -> None:

@@ -229,17 +229,19 @@ async def test_grace_period_pauses_in_a_store_outage(cluster, monkeypatch):
         await until(lambda: cluster.table.record("a-1") is None, 15, "forgotten")
 
 
-@pytest.mark.parametrize("end", ["replaced", "pool deleted", "engine gone"])
-async def test_last_launch_of_a_pool_outlasts_its_grace_period(cluster, monkeypatch, end):
+@pytest.mark.parametrize("end", ["group deleted", "pool deleted", "engine gone"])
+async def test_launch_that_answers_outlasts_its_grace_period(cluster, monkeypatch, end):
     monkeypatch.setattr(grace_module, "PROBE_INTERVAL", 0.05)
     cluster.table._grace = 0.2
     await cluster.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    await cluster.store.put(KEYS.group_spec("a"), b"{}")
+    await cluster.store.put(KEYS.endpoint("b"), encode(cluster.endpoint("b-1", group="b")))
     async with grace(cluster) as worker:
         await lose_lease(cluster)
         await until(lambda: worker.probe_count > 10, 15, "it is probed beyond its grace period")
         assert cluster.table.record("a-1")
-        if end == "replaced":
-            await cluster.store.put(KEYS.endpoint("b"), encode(cluster.endpoint("b-1", group="b")))
+        if end == "group deleted":
+            await cluster.store.txn((), [Delete(KEYS.group_spec("a"))])
         elif end == "pool deleted":
             await cluster.store.txn((), [Delete(KEYS.pool_spec("p"))])
         else:

@@ -99,6 +99,26 @@ def test_a_lost_group_is_fenced_then_replaced_then_removed():
     assert cluster.status.state == "complete"
 
 
+def test_a_lost_group_that_answers_serves_until_it_is_replaced():
+    cluster = running(role(2))
+    cluster.set_node("a", alive=False)
+    cluster.set_group("chat-0", is_answering=True)
+    assert steps(cluster.run(120)) == [(Create, "chat-2"), (Remove, "chat-0")]
+
+
+@pytest.mark.parametrize("end", ["silence", "cordon"])
+def test_a_lost_group_that_answers_is_fenced_only_later(end):
+    cluster = running(role(3))
+    cluster.set_node("a", alive=False)
+    cluster.set_group("chat-0", is_answering=True)
+    assert steps(cluster.run(600)) == []
+    if end == "silence":
+        cluster.set_group("chat-0", is_answering=False)
+    else:
+        cluster.set_node("a", cordoned=True)
+    assert steps(cluster.run(5)) == [(Fence, "chat-0")]
+
+
 def test_a_new_leader_keeps_the_replacement_that_is_still_loading():
     cluster = running(role(2))
     cluster.set_node("a", alive=False)
