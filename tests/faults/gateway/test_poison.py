@@ -110,6 +110,14 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
 
 
 @pytest.mark.simulated
+async def test_several_choices_crash_no_more_engines_than_one(tmp_path):
+    async with running(tmp_path, ("a", "b", "c"), tp=1, sim=SIM) as cluster:
+        await post(cluster.url, "/v1/completions", {"model": "tiny", "prompt": [5, POISON, 6], "n": 4})
+        assert (await watch(cluster.url, body(tokens=4))).error is None
+        assert len(await cluster.faults()) == 2
+
+
+@pytest.mark.simulated
 async def test_only_replica_outlasts_three_poison_requests(tmp_path):
     """Their six crashes are more than the restart budget allows. Each try costs one, as it would without infctl."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}

@@ -297,6 +297,10 @@ class Router:
             soon=self._table.cluster_load.soon,
             policy=policy,
         )
+        if not (recovering or pin) and (group := _find_untried_prompt(stream)):
+            route = find_route(requirements, pin=group)
+            if isinstance(route, Route):
+                return route
         full_length = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
         for launches in self._list_pair_exclusions(stream, requirements.exclude_launches) if recovering else ():
             route = find_route(replace(requirements, exclude_launches=launches), last_resort=False)
@@ -406,6 +410,14 @@ class Router:
         return next(
             (self._table.record(endpoint.launch) for endpoint in draining if compatible(endpoint, requirements)), None
         )
+
+
+def _find_untried_prompt(stream: Stream) -> str:
+    """Return the group that prefills a later choice's prompt, or "". Spread out, a bad prompt would crash them all."""
+    first = stream.first_choice
+    if first is None or first.tokens or not (first.attempt or first.preparation) or first.placement.routing is None:
+        return ""
+    return first.placement.routing.group
 
 
 def _for_any_variant(requirements: Requirements) -> Requirements:

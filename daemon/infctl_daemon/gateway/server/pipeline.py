@@ -239,7 +239,9 @@ class Pipeline:
                     size=estimate_size(prepared),
                 )
 
-        for stream in streams:
+        for index, stream in enumerate(streams):
+            if choice := index % prepared.batch.per_prompt:
+                stream.first_choice = streams[index - choice]
             stream.shows_meta = APIS[prepared.api].native
             stream.journal = mode
             if sync:

@@ -87,6 +87,7 @@ class Stream:
         "fast_path",
         "fence",
         "finish_reason",
+        "first_choice",
         "history",
         "id",
         "interrupted_ms",
@@ -143,6 +144,7 @@ class Stream:
         self.caller = caller
         self.timeout_seconds = state.deadline - context.now()  # its timeout, in seconds
         self.target_group = ""  # the target group of a planned migration
+        self.first_choice: Stream | None = None  # of the same prompt, if this is a later one
         self.moved_as_suspect = False  # it left a stall that it may have caused
         self.tokens: list[int] = []
         self.crc = 0
