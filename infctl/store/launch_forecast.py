@@ -11,7 +11,7 @@ from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.gpu.start_check import awaits_check, is_held
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.model import Role
-from infctl.domain.operations.planner.spec import SleepState
+from infctl.domain.operations.planner.spec import SleepState, State
 from infctl.domain.request.launch_wait import Forecast, Prospect
 from infctl.store.codec import Record
 from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
@@ -128,6 +128,8 @@ def _judge_group(
     keeps_failing = _count_failed_starts(records, pool, status) >= MAX_FAILED_STARTS
     if (status.phase == Phase.FAILED or keeps_failing) and is_replaceable and _will_revert(records, pool, group):
         return Prospect.COMING, "has failed, and its rollout will be reverted"
+    if (status.phase == Phase.FAILED or keeps_failing) and _is_outdated(records, pool, group):
+        return Prospect.COMING, "has failed, and is being replaced"
     if status.phase == Phase.FAILED:
         cause = status.start_error or status.reason
         if status.retry_at:
@@ -161,6 +163,14 @@ def _can_create(records: LaunchRecords, pool: PoolSpec, role: str) -> bool:
     if not records.leaders or records.pauses or status is None or role not in status.roles:
         return False
     return status.roles[role].desired > 0 and not status.roles[role].unplaced
+
+
+def _is_outdated(records: LaunchRecords, pool: PoolSpec, group: GroupSpec) -> bool:
+    """Check that the controller is rolling out another template than the group's."""
+    status = records.pool_status.get(pool.name)
+    if not records.leaders or records.pauses or status is None or status.state != State.PROGRESSING:
+        return False
+    return group.template_hash not in ("", status.target)
 
 
 def _will_revert(records: LaunchRecords, pool: PoolSpec, group: GroupSpec) -> bool:

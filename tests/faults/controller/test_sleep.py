@@ -228,3 +228,15 @@ async def keep_busy(cluster, model, seconds):
     while time.monotonic() < end:
         await assert_served(cluster, model)
         await asyncio.sleep(1)
+
+
+@pytest.mark.simulated
+async def test_a_request_waits_for_a_repaired_template(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster:
+        (broken := tmp_path / "broken").touch()
+        command = ("deploy", str(tmp_path / "model"), "--served-model-name", "a", "--engine", "sim", "--gpus", "0")
+        await cluster.cli(*command, "--sim-fail-start-if", str(broken), "--timeout", "60s")
+        repair = asyncio.create_task(deploy(cluster, "a", "--sim-load-seconds", "60"))
+        await asyncio.sleep(2)
+        await assert_served(cluster, "a")
+        await repair
