@@ -57,9 +57,9 @@ class Comparison:
     is_like_load: bool
     factor_with_batch: float
 
-    @property
-    def is_hidden_by_batch(self) -> bool:
-        return self.factor < SLOW and self.factor_with_batch >= SLOW_WITH_BATCH
+
+def is_slowed_by_batch(at_like_load: Comparison, at_present_load: Comparison) -> bool:
+    return at_like_load.factor < SLOW and at_present_load.factor_with_batch >= SLOW_WITH_BATCH
 
 
 def compare_with_peers(sample: SpeedSample, peers: Iterable[Collection[SpeedSample]]) -> Comparison | None:

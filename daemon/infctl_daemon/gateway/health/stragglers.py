@@ -80,16 +80,25 @@ class StragglerMonitor:
         if queued_seconds > MAX_QUEUED_SECONDS:
             return ""
 
-        speeds = self.table.speeds
-        token_seconds = speeds.token_seconds[stream.placement.launch]
-        normal_seconds = token_seconds / speeds.slowdown[stream.placement.launch]
         is_worthwhile = is_worth_moving(
             stream.job.sampling,
             len(stream.tokens),
-            saved_per_token=token_seconds - speeds.token_seconds.get(target.launch, normal_seconds),
+            saved_per_token=self._estimate_saving(stream.placement.launch, target.launch),
             prefill_seconds=queued_seconds + (stream.job.prompt_tokens + len(stream.tokens)) / prefill_rate,
         )
         return target.group if is_worthwhile else ""
+
+    def _estimate_saving(self, source: str, target: str) -> float:
+        """Return the seconds a token. Until new samples show otherwise, earlier moves have changed both speeds."""
+        speeds = self.table.speeds
+        if target not in speeds.token_seconds:
+            return speeds.token_seconds[source] * (1 - 1 / speeds.slowdown[source])
+        load = self.table.cluster_load.load
+        leaving = sum(stream.preparation is not None for stream in self.registry.streams_on(source))
+        staying_share = (load.get(source, 0) - leaving) / speeds.find_present_sample(source).batch_size
+        source_seconds = speeds.token_seconds[source] * min(1.0, staying_share)
+        growth = load.get(target, 0) / speeds.find_present_sample(target).batch_size
+        return source_seconds - speeds.token_seconds[target] * max(1.0, growth)
 
     def _choose_idle_launches(self) -> list[str]:
         """An idle engine still decodes its daemon's canaries, which show a peer's speed and a straggler's recovery."""

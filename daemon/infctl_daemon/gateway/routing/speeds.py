@@ -9,9 +9,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
+from operator import attrgetter
 from typing import NamedTuple
 
-from infctl.domain.routing.decode_speed import FIRST_RETRY_SECONDS, SLOW, Slowness, SpeedSample, compare_with_peers
+from infctl.domain.routing.decode_speed import (
+    FIRST_RETRY_SECONDS,
+    SLOW,
+    Slowness,
+    SpeedSample,
+    compare_with_peers,
+    is_slowed_by_batch,
+)
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 
@@ -63,9 +71,10 @@ class DecodeSpeeds:
     """Routing reads three dicts by launch. A launch without traffic leaves them, so that it is tried again.
 
     `token_seconds`: the time between two tokens of one stream, at the launch's recent load and with any slowdown.
-    `slowdown`: how many times slower it is than its peers at a like load; absent unless it is clearly slower.
-    `batch_slowdown`: the same against peers that were only seen at smaller batches. It blames nobody, but sends them
-    the traffic that makes a fair comparison possible.
+    `slowdown`: how many times slower it is than its peers at a like load; absent unless it is clearly slower. It
+    falls as far as 1 if larger batches slow them down too, so that a slow worker is still used in a busy pool.
+    `batch_slowdown`: the same against the peers at their present, smaller batches. It blames nobody, but evens out the
+    load, which also makes a fair comparison possible.
     """
 
     def __init__(self) -> None:
@@ -169,16 +178,20 @@ class DecodeSpeeds:
         peers.pop(launch, None)
         peers[launch] = worker
 
+    def find_present_sample(self, launch: str) -> SpeedSample:
+        """A launch that has not been measured lately is idle, so its smallest batch comes nearest."""
+        samples = self._workers[launch].samples.values()
+        return next(reversed(samples)) if launch in self.token_seconds else min(samples, key=attrgetter("batch_size"))
+
     def _update_slowdown(self, launch: str, sample: SpeedSample, now: float, *, is_load_known: bool) -> None:
         """Update the launch's slowdown. A sample at an unknown load can only end it."""
-        worker = self._workers[launch]
-        peers = (
-            peer.samples.values() for peer in reversed(self._peers[worker.pool_role].values()) if peer is not worker
-        )
-        comparison = compare_with_peers(sample, islice(peers, MAX_PEERS))
+        others = (peer for peer in reversed(self._peers[self._workers[launch].pool_role]) if peer != launch)
+        peers = list(islice(others, MAX_PEERS))
+        comparison = compare_with_peers(sample, (self._workers[peer].samples.values() for peer in peers))
+        present = compare_with_peers(sample, ([self.find_present_sample(peer)] for peer in peers))
         self.batch_slowdown.pop(launch, None)
-        if is_load_known and comparison and comparison.is_hidden_by_batch:
-            self.batch_slowdown[launch] = comparison.factor_with_batch
+        if is_load_known and comparison and present and is_slowed_by_batch(comparison, present):
+            self.batch_slowdown[launch] = present.factor_with_batch
         slowness = self._slowness.get(launch) or Slowness(first_at=now)
         if comparison is None or slowness.is_ended_by(sample, comparison):
             self._slowness.pop(launch, None)
@@ -188,3 +201,5 @@ class DecodeSpeeds:
             self._slowness[launch] = slowness
             if slowness.is_confirmed:
                 self.slowdown[launch] = slowness.factor
+        if is_load_known and present and launch in self.slowdown:
+            self.slowdown[launch] = min(slowness.factor, max(1.0, present.factor_with_batch))

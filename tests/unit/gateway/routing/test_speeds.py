@@ -81,6 +81,23 @@ def test_batch_slowdown_ends_with_a_like_peer():
     assert "a" not in pool.speeds.batch_slowdown
 
 
+def test_batch_slowdown_beside_a_peer_that_has_become_idle():
+    pool = Pool()
+    pool.decode("peer", 0.1, batch=20)
+    pool.wait(60)
+    pool.decode("a", 0.1, batch=20)
+    assert pool.speeds.batch_slowdown == {"a": pytest.approx(5)}
+    assert not pool.speeds.slowdown
+
+
+def test_slow_worker_costs_nothing_beside_a_peer_that_is_as_slow_for_its_batch():
+    pool = Pool()
+    pool.decode("a", 0.1)
+    pool.decode("peer", 0.1, batch=20)
+    pool.decode("a", 0.1)
+    assert pool.speeds.slowdown == {"a": pytest.approx(1)}
+
+
 def test_rejected_drafts_are_no_slowdown():
     pool = Pool()
     pool.decode("peer", 0.02, accepted=4)
