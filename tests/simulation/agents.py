@@ -50,6 +50,11 @@ class Step:
     prompt_tokens: int = 0
     cached_share: float = 0.0  # of its prompt
 
+    @property
+    def is_wrong(self) -> bool:
+        """Only an engine with the fault `wrong_token`, in its mode `flat`, generates token 0."""
+        return 0 in self.output
+
     def list_pauses(self, end: float) -> list[Span]:
         times = self.progress if self.is_complete else [*self.progress, end]
         return list(map(Span, times, times[1:]))

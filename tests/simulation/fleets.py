@@ -21,7 +21,9 @@ from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc.state_file import StateFile
-from tests.simulation.system import clocks, etcd, network
+from tests.simulation.engines import on_host
+from tests.simulation.system import clocks, etcd, kernel, network
+from tests.soak.faults import ETCD
 from tests.support.clusters.cluster import Cluster
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.store.etcd import BINARIES, live_etcd
@@ -70,6 +72,9 @@ class Fleet(contextlib.AsyncExitStack):
             counts.append(sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads))
         return counts
 
+    async def is_unfit(self, number: int) -> bool:
+        return False
+
     async def add_gateway(self) -> None:
         pass
 
@@ -97,12 +102,20 @@ class Fleet(contextlib.AsyncExitStack):
         with network.partition(lambda process: process.pid == engine, lambda process: process.pid == front):
             await asyncio.sleep(seconds)
 
+    def inject(self, number: int, kind: str, **fields) -> None:
+        """Give an engine one of the faults of its admin port. Only in the simulation."""
+        kernel.processes[self._find_engine(number)].globals["inject"]({"kind": kind, **fields})
+
     async def kill_gateway(self) -> None:
         self._find_front().kill()
         await asyncio.sleep(RESTART_SECONDS)
         await self._start_front()
 
     async def kill_daemon(self, number: int, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def cut_daemon(self, number: int, seconds: float) -> None:
+        """Cut it off from the store. Only in the simulation."""
         await asyncio.sleep(seconds)
 
     async def freeze_store(self, seconds: float) -> None:
@@ -171,6 +184,10 @@ class Infctl(Fleet):
                 engines.append((endpoint.url, secret.api_key))
         return engines
 
+    async def is_unfit(self, number: int) -> bool:
+        endpoint = await self.cluster.endpoint(self._read_launch(number).group)
+        return endpoint.state == "unfit"
+
     async def _run(self, *arguments: str) -> None:
         code, output, errors = await self.cluster.cli(*arguments, timeout=LOAD_DEADLINE)
         assert code == 0, output + errors
@@ -198,6 +215,11 @@ class Infctl(Fleet):
         daemon.wait()
         await asyncio.sleep(seconds)
         self.cluster.start_other_daemon(number + 1)
+
+    async def cut_daemon(self, number: int, seconds: float) -> None:
+        daemon = self.cluster.processes[f"noded{number + 1}"].pid
+        with network.partition(lambda process: process.pid == daemon, on_host(ETCD)):
+            await asyncio.sleep(seconds)
 
     async def freeze_store(self, seconds: float) -> None:
         self.cluster.etcd.freeze()

@@ -182,8 +182,8 @@ async def _measure(scenario: Scenario, fleet: Fleet, http: aiohttp.ClientSession
         if step.is_complete:
             answers[step.agent].append(step.output)
     return Outcome(
-        completed=sum(step.is_complete and step.progress[-1] > measured.start for step in steps),
-        errors=Counter(error for step in steps for error in step.errors),
+        completed=sum(step.is_complete and step.progress[-1] > measured.start and not step.is_wrong for step in steps),
+        errors=Counter(error for step in steps for error in step.errors + ["wrong answer"] * step.is_wrong),
         longest_pause=max(pause.end - pause.start for pause in pauses),
         ready=ready,
         answers=answers,

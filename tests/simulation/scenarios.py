@@ -51,6 +51,7 @@ SCENARIOS = {
     "kill-daemon": Scenario(
         lambda fleet: fleet.kill_daemon(0, 55), replicas=1, warm_up_seconds=LONG_WARM_UP, seconds=60
     ),
+    "kill-one-daemon": Scenario(lambda fleet: fleet.kill_daemon(0, 90), agents=Agents(2), seconds=100),
     "hung-store": Scenario(_kill_engine_without_store),
     "lost-history": Scenario(_forget_a_relaunch, can_be_real=False),
     "wrong-clocks": Scenario(_kill_with_wrong_clocks, can_be_real=False),

@@ -51,6 +51,11 @@ def test_clients_of_a_killed_gateway_come_back(tmp_path):
     assert infctl.completed >= NOISE * control.completed > 0
 
 
+def test_engine_without_a_daemon_keeps_serving(tmp_path):
+    outcome = simulate_scenario(SCENARIOS["kill-one-daemon"], Infctl, tmp_path)
+    assert (outcome.problems, outcome.errors, min(outcome.ready)) == ([], {}, 2)
+
+
 def test_restart_stalls_nobody(tmp_path):
     outcome = simulate_scenario(SCENARIOS["restart"], Infctl, tmp_path)
     assert outcome.longest_pause <= 2

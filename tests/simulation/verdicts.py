@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from dataclasses import replace
+from functools import partial
 
 import aiohttp
 
+from infctl.domain.routing.load_limit import MIN_CRASHES
 from infctl_daemon.engine.sim.model import SPECIALS
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import BROKEN_FILE, Fleet
@@ -19,11 +22,14 @@ from tests.soak.workload import POISON_BYTE
 
 POISON = len(SPECIALS) + POISON_BYTE
 LOAD_SECONDS = 540
+CANARY_SECONDS = 17  # the longest time between two
 SECONDS = 1200  # two loads, and some work after them
+SHORT_SECONDS = 400  # if no engine has to load
+LONG_SECONDS = 2400  # a load limit needs three crashes
 AGENTS_PER_REPLICA = 4
-_AGENTS = Agents(0, context_tokens=400, tool_tokens=20, max_steps=10)
+_AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=480, max_steps=10)
 # Each stream adds as much to a step as it gains, so the work that gets done follows the number of engines.
-_COSTS = ("--sim-decode-seconds-each", "0.1", "--sim-steps-per-turn", "1", "--sim-poison-token", str(POISON))
+_COSTS = ("--sim-decode-seconds", "0.00625", "--sim-decode-seconds-each", "0.0125", "--sim-poison-token", str(POISON))
 
 
 async def _send_poison(fleet: Fleet, *, tries: int = 1) -> None:
@@ -56,18 +62,81 @@ async def _break_starts_for_ten_minutes(fleet: Fleet) -> None:
     (fleet.folder / BROKEN_FILE).unlink()
 
 
+async def _inject_for(seconds: float, kind: str, fleet: Fleet, **fields) -> None:
+    fleet.inject(0, kind, **fields)
+    await asyncio.sleep(seconds)
+    fleet.inject(0, "clear")
+
+
+async def _inject(kind: str, fleet: Fleet, **fields) -> None:
+    """It lasts until the engine restarts."""
+    fleet.inject(0, kind, **fields)
+
+
+async def _fail_one_canary(fleet: Fleet) -> None:
+    """Answers are wrong until the engine leaves routing, or for one interval of the canary."""
+    fleet.inject(0, "wrong_token", mode="flat")
+    deadline = time.monotonic() + CANARY_SECONDS
+    while time.monotonic() < deadline and not await fleet.is_unfit(0):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    fleet.inject(0, "clear")
+
+
+async def _crash_three_times_under_load(fleet: Fleet) -> None:
+    """Each crash comes before its engine has run that load for long."""
+    async with aiohttp.ClientSession() as http:
+        await asyncio.sleep(2)
+        for crash in range(MIN_CRASHES):
+            number = crash % fleet.replicas
+            while number == 0 and await fleet.count_ready(http) < fleet.replicas:  # noqa: ASYNC110
+                await asyncio.sleep(1)
+            await asyncio.sleep(1)
+            await fleet.kill_engine(number, signal.SIGSEGV)
+            await asyncio.sleep(0.5 if number + 1 < fleet.replicas else 10)
+
+
+async def _lose_host(fleet: Fleet) -> None:
+    """The engine cannot start for as long as the daemon is away."""
+    (fleet.folder / BROKEN_FILE).touch()
+    await asyncio.gather(fleet.kill_daemon(0, 300), fleet.kill_engine(0))
+    (fleet.folder / BROKEN_FILE).unlink()
+
+
+async def _kill_without_store(fleet: Fleet) -> None:
+    await asyncio.gather(fleet.freeze_store(300), fleet.kill_engine(0))
+
+
+def _make(faults, seconds=SECONDS, **fields) -> Scenario:
+    return Scenario(faults, seconds=seconds, load_seconds=LOAD_SECONDS, can_be_real=False, **fields)
+
+
 _SCENARIOS = {
-    "poison-resent": Scenario(_resend_poison),
-    "poison-once": Scenario(_send_poison),
-    "late-poison": Scenario(_resend_poison, engine_args=("--sim-poison-after", "30")),
-    "innocent-suspects": Scenario(_crash_beside_new_requests),
-    "overload": Scenario(lambda _: asyncio.sleep(0), engine_args=("--sim-crash-above-running", "9"), late_agents=8),
-    "failing-starts": Scenario(_break_starts_for_ten_minutes),
-    "long-freeze": Scenario(lambda fleet: fleet.freeze_engine(0, SECONDS)),
-    "short-freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 30)),
-    "long-cut": Scenario(lambda fleet: fleet.cut_engine(0, 600)),
-    "short-cut": Scenario(lambda fleet: fleet.cut_engine(0, 3)),
-    "lost-daemon": Scenario(lambda fleet: fleet.kill_daemon(0, 300)),
+    "no-fault": _make(lambda _: asyncio.sleep(0), SHORT_SECONDS),
+    "poison-resent": _make(_resend_poison),
+    "poison-once": _make(_send_poison),
+    "late-poison": _make(_resend_poison, engine_args=("--sim-poison-after", "30")),
+    "innocent-suspects": _make(_crash_beside_new_requests),
+    "overload": _make(
+        lambda _: asyncio.sleep(0), engine_args=("--sim-crash-above-running", "9"), late_agents=8, seconds=LONG_SECONDS
+    ),
+    "unlucky-crashes": _make(_crash_three_times_under_load, LONG_SECONDS, late_agents=8),
+    "wrong-answers": _make(partial(_inject, "wrong_token", mode="flat")),
+    "one-wrong-canary": _make(_fail_one_canary, SHORT_SECONDS),
+    "no-plugin": _make(lambda fleet: fleet.kill_engine(0), engine_args=("--sim-plugin", "missing")),
+    "failing-requests": _make(partial(_inject_for, 300, "refuse", mode="503"), SHORT_SECONDS),
+    "three-errors": _make(partial(_inject, "wire", do="http_500", count=3), SHORT_SECONDS),
+    "slow-engine": _make(partial(_inject, "slow", factor=4), SHORT_SECONDS),
+    "short-slowdown": _make(partial(_inject_for, 20, "slow", factor=4), SHORT_SECONDS),
+    "failing-starts": _make(_break_starts_for_ten_minutes),
+    "long-freeze": _make(lambda fleet: fleet.freeze_engine(0, SECONDS)),
+    "short-freeze": _make(lambda fleet: fleet.freeze_engine(0, 30), SHORT_SECONDS),
+    "long-cut": _make(lambda fleet: fleet.cut_engine(0, 600)),
+    "short-cut": _make(lambda fleet: fleet.cut_engine(0, 3), SHORT_SECONDS),
+    "lost-host": _make(_lose_host),
+    "lost-daemon": _make(lambda fleet: fleet.kill_daemon(0, 300), SHORT_SECONDS),
+    "cut-daemon": _make(lambda fleet: fleet.cut_daemon(0, 300), SHORT_SECONDS),
+    "long-store-outage": _make(lambda fleet: fleet.freeze_store(300), SHORT_SECONDS),
+    "crash-without-store": _make(_kill_without_store),
 }
 VERDICT_SCENARIOS = {
     f"{name}-{replicas}": replace(
@@ -76,9 +145,6 @@ VERDICT_SCENARIOS = {
         agents=replace(_AGENTS, count=AGENTS_PER_REPLICA * replicas),
         late_agents=scenario.late_agents * replicas,
         engine_args=(*_COSTS, *scenario.engine_args),
-        load_seconds=LOAD_SECONDS,
-        seconds=SECONDS,
-        can_be_real=False,
     )
     for name, scenario in _SCENARIOS.items()
     for replicas in (1, 2, 4)

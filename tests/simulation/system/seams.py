@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import faulthandler
 import functools
 import gc
@@ -15,6 +16,7 @@ import zmq.asyncio
 
 from infctl.adapters import peer_user
 from infctl_daemon.engine.sim import process as engine_process
+from infctl_daemon.engine.sim.api.faults import Faults
 from infctl_daemon.engine.sim.ranks.scheduler import Scheduler
 from infctl_daemon.proc import drivers, procfs
 from infctl_daemon.runtime import crash, log
@@ -46,6 +48,13 @@ def _run_scheduler(scheduler: Scheduler, run=Scheduler.run) -> None:
     run(scheduler)
 
 
+def _keep_faults(faults: Faults, post_init=Faults.__post_init__) -> None:
+    """The engines of a pool share their flags, so they cannot have an admin port each."""
+    inject = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, faults.request)
+    kernel.current.process.globals["inject"] = inject
+    post_init(faults)
+
+
 def _do_nothing(*_, **__) -> None:
     pass
 
@@ -67,6 +76,7 @@ REPLACEMENTS = {
 
 def install() -> None:
     Scheduler.run = _run_scheduler
+    Faults.__post_init__ = _keep_faults
     zmq.Context = zmq.asyncio.Context = kv_events.Context
     kernel.on_change.append(lambda _: [cache.cache_clear() for cache in _PROC_CACHES.values()])
     log._Threshold.level = _per_process("log level", lambda: logging.INFO)
