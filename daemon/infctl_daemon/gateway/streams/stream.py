@@ -133,12 +133,9 @@ class Stream:
         self.fast_path: FastPath | None = None
         self.buffer: OutputBuffer | None = None
         self.journal = JournalMode.OFF
+        key = context.keys.stream(state.id)
         self.fence = Fence(
-            context.keys.stream(state.id),
-            context.name,
-            context.incarnation,
-            state.epoch.term,
-            lambda term: self.feed(ev.TermSeen(term)),
+            key, context.name, context.incarnation, state.epoch.term, lambda term: self.feed(ev.TermSeen(term))
         )
         self.contract, self.contract_reason = contract
         self.caller = caller
