@@ -15,7 +15,7 @@ SLOWDOWN = 10.0  # a prefill on an overloaded machine may take this many times i
 ORDINARY_WAIT = 0.1  # of the hang deadline, like the next two
 UNUSUAL_WAIT = 0.4  # longer, because it may stall the next worker too
 LONGEST_WAIT = 0.6  # still before the daemon ends the launch
-UNREACHABLE = 5.0  # stall times without an answer after which an engine is not waited for
+UNREACHABLE = 4.0  # stall times for which a silent HTTP server is waited for; with the move, a pause stays below 10 s
 
 
 class Action(Enum):

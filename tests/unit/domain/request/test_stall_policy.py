@@ -46,7 +46,7 @@ def test_a_request_sent_after_the_stall_began_is_no_suspect():
 
 def test_an_engine_that_does_not_answer_is_left_soon_and_only_once():
     assert first_action(SHORT, answers=False) == (Action.MOVE_SUSPECT, 2)
-    assert first_action(LONG, answers=False) == (Action.MOVE_SUSPECT, 10)
+    assert first_action(LONG, answers=False) == (Action.MOVE_SUSPECT, 8)
     assert first_action(replace(LONG, moved=True), answers=False) == (Action.FAIL, 298)
 
 
