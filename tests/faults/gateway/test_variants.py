@@ -215,7 +215,8 @@ async def test_request_goes_where_its_context_fits(stage: Stage) -> None:
             assert (await stage.post("/v1/completions", {"prompt": WORD * words, "max_tokens": 9000}))[0] == 200
     long_chat = {"messages": [{"role": "user", "content": WORD * 9000}]}
     assert (await stage.post("/v1/chat/completions", long_chat))[0] == 200
-    without_slices = [request for request in large.generated if request["sampling_params"]["max_new_tokens"] > 1]
+    # A slice asks for one token, or for two if the next must wait for a decode step.
+    without_slices = [request for request in large.generated if request["sampling_params"]["max_new_tokens"] > 2]
     assert (len(small.generated), len(without_slices)) == (1, 9)
     for engine in (small, large):
         last = engine.generated[-1]
