@@ -123,7 +123,7 @@ _SCENARIOS = {
     "wrong-answers": _make(partial(_inject, "wrong_token", mode="flat")),
     "one-wrong-canary": _make(_fail_one_canary, SHORT_SECONDS),
     "no-plugin": _make(lambda fleet: fleet.kill_engine(0), engine_args=("--sim-plugin", "missing")),
-    "failing-requests": _make(partial(_inject_for, 300, "refuse", mode="503"), SHORT_SECONDS),
+    "failing-requests": _make(partial(_inject_for, 240, "refuse", mode="503"), SHORT_SECONDS),
     "three-errors": _make(partial(_inject, "wire", do="http_500", count=3), SHORT_SECONDS),
     "slow-engine": _make(partial(_inject, "slow", factor=4), SHORT_SECONDS),
     "short-slowdown": _make(partial(_inject_for, 20, "slow", factor=4), SHORT_SECONDS),
