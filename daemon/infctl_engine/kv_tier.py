@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from infctl_engine import kv_blocks as blocks
 from infctl_engine.publish_times import PublishTimes
@@ -63,6 +63,10 @@ class _Slow(Exception):
 
 class _Full(Exception):
     pass
+
+
+def _raise_full() -> NoReturn:
+    raise _Full("the size limit is reached, or its file system is nearly full")
 
 
 class _Threads:
@@ -183,15 +187,25 @@ class Tier:
         saved = 0
         given_up = threading.Event()
 
-        def jobs(room: float) -> Iterator[Callable[[], int]]:
+        def jobs(room: float, stored: list[list[Path]]) -> Iterator[Callable[[], bool]]:
             for index, (key, parent_key) in enumerate(zip(keys, (after, *keys), strict=False)):
+                if stored[index]:
+                    yield lambda: False
+                    continue
+                block = data(index)
+                # Room is taken here, in order. In the threads, a later block could take the last of it and leave a gap.
+                if not self._take_room(block.nbytes + blocks.SEAL_BYTES, room):
+                    yield _raise_full
+                    return
                 parent = self._record_path(parent_key).name if parent_key else blocks.NO_PARENT
-                yield partial(self._write, key, parent, data(index), room, given_up)
+                yield partial(self._write, key, parent, block, given_up)
 
         if not self._writes.paused:
             with self._count_failures():
                 try:
-                    for written in self._writes.run(jobs(self._writes.call(self._measure_room))):
+                    room = self._writes.call(self._measure_room)
+                    stored = list(self._writes.run(partial(blocks.copies, self._record_path(key)) for key in keys))
+                    for written in self._writes.run(jobs(room, stored)):
                         saved += 1
                         self._count(written=tokens if written and self._is_first_rank else 0)
                 finally:
@@ -257,14 +271,15 @@ class Tier:
             self._written = 0
         return min(self._settings.size - used, self._written + blocks.free_bytes(self._folder))
 
-    def _write(self, key: str, parent: str, data: memoryview, room: float, given_up: threading.Event) -> bool:
-        record = self._record_path(key)
-        if blocks.copies(record):
-            return False
+    def _take_room(self, size: int, room: float) -> bool:
         with self._lock:
-            if self._written + data.nbytes + blocks.SEAL_BYTES > room:
-                raise _Full("the size limit is reached, or its file system is nearly full")
-            self._written += data.nbytes + blocks.SEAL_BYTES
+            if self._written + size > room:
+                return False
+            self._written += size
+            return True
+
+    def _write(self, key: str, parent: str, data: memoryview, given_up: threading.Event) -> bool:
+        record = self._record_path(key)
         return self._files.write(
             self._folder, record, self._settings.launch, parent, data, lambda: not given_up.is_set()
         )

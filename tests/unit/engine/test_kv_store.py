@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 import os
 import shutil
@@ -230,6 +231,21 @@ def test_a_rank_stops_at_the_size_limit_until_a_sweep_has_made_room(folder):
     assert (save(tier), save(tier, ["new"]), tier.counts["full"]) == (4, 0, 1)
     assert sweep(Order(str(folder), size=4 * FILE, clean=True))["removed"] == {"evicted": 1}
     assert (save(tier, ["new"]), save(tier, ["newer"])) == (1, 0)
+
+
+def test_the_last_room_goes_to_the_first_blocks(folder, monkeypatch):
+    """The first block's thread is the slowest. A later block is of no use without it."""
+    copies = kv_blocks.copies
+    calls = itertools.count()
+
+    def slow_at_first(record):
+        if next(calls) == 0:
+            time.sleep(0.2)
+        return copies(record)
+
+    monkeypatch.setattr(kv_blocks, "copies", slow_at_first)
+    assert save(rank(folder, size=2 * FILE)) == 2
+    assert load(rank(folder)) == 2
 
 
 def test_a_full_file_system_takes_no_block(folder, monkeypatch):
