@@ -72,6 +72,7 @@ class Download:
 @dataclass(slots=True)
 class Downloads:
     by_receipt: dict[Path, Download] = field(default_factory=dict)
+    commits: dict[str, str] = field(default_factory=dict)  # the pools' commits as last read, by their keys
     # by repository; none of its downloads begins while its lock is held
     removals: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     changed: asyncio.Event = field(default_factory=asyncio.Event)  # the node's report on its models is due

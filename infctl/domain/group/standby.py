@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from infctl.domain.causes import Cause
+from infctl.domain.group.restart import Failures, GiveUp, verdict
 from infctl.domain.group.state import Group, Phase
 
 RESTART_GAP_SECONDS = 10.0  # a restart leaves the group idle until its hold is removed
 REPLAY_SECONDS = 5.0
+STORE_WAIT_SECONDS = 5.0  # outlasts an election in etcd, and is short beside a load
 
 
 def find_conflict(*, hosts: int, dp: int, port: int) -> str:
@@ -23,6 +25,16 @@ def find_conflict(*, hosts: int, dp: int, port: int) -> str:
 def may_start(group: Group, seconds_in_phase: float) -> bool:
     """After a relaunch, the interrupted streams get the CPU before the next standby's imports do."""
     return group.phase is Phase.READY and (group.generation <= 1 or seconds_in_phase >= REPLAY_SECONDS)
+
+
+def awaits_store(group: Group, seconds_in_phase: float) -> bool:
+    """Check whether a spec that has served would be launched again by now, if the store took its notice and claim."""
+    is_due = group.phase in (Phase.ENDING, Phase.CLAIMING) and group.gone and seconds_in_phase >= STORE_WAIT_SECONDS
+    if not (is_due and group.has_served and group.wanted and group.wanted == group.running):
+        return False
+    failures = Failures(group.failures, group.vain, group.own)
+    is_spent = isinstance(verdict(group.policy, failures, group.launch, group.end_reason), GiveUp)
+    return group.phase is Phase.CLAIMING or not is_spent
 
 
 def expects_launch(group: Group, seconds_in_phase: float) -> bool:

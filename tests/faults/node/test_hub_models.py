@@ -17,6 +17,7 @@ from infctl_daemon.engine.sim.model import write_model
 from tests.support.clusters.cluster import running
 from tests.support.clusters.loopback_hosts import hosts_cluster
 from tests.support.clusters.noded import QUICK, node_cluster, until
+from tests.support.clusters.standby import find_next_launch
 from tests.support.fakes.hub import CHUNK, Hub, hub_serving
 
 pytestmark = pytest.mark.faults
@@ -83,6 +84,19 @@ async def test_cached_model_starts_while_hub_is_down(hub: Hub, tmp_path: Path) -
             await cluster.apply(cluster.spec(model_path=REPO, tp=1))
             assert commit_of(await cluster.ready()) == hub.main
         await hub.runner.cleanup()
+
+
+async def test_crashed_engine_loads_its_commit_while_etcd_is_frozen(hub: Hub, tmp_path: Path) -> None:
+    async with running(tmp_path, ("a",), tp=1, modelPath=REPO, health={"warmup": False}) as cluster:
+        (before,) = await cluster.ready("a")
+        hub.push(tmp_path / "upstream", {"model.safetensors": b"second"})
+        rank = await cluster.rank("a", 0)
+        cluster.etcd.freeze()
+        rank.kill()
+        main = await find_next_launch(cluster)
+        cluster.etcd.thaw()
+        (after,) = await cluster.ready("a", above=before.generation)
+        assert ((await cluster.tree("a"))[0].pid, commit_of(after)) == (main.pid, commit_of(before))
 
 
 async def test_hub_refusal_fails_the_group_at_once(hub: Hub, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import psutil
 
 from infctl.store.records.cluster import StandbyStatus
+from infctl_daemon.proc.state_file import StateFile
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster, _runs
 
@@ -18,6 +19,13 @@ async def wait_standby(
 
     await cluster.tree(group)  # until the status has caught up with the endpoint
     return await until(find, 90, f"the standby is {phase}")
+
+
+async def find_next_launch(cluster: Cluster) -> psutil.Process:
+    """Wait for the main process of group a's standby, which etcd does not know."""
+    state = StateFile(cluster.folder / "node" / "standby")
+    processes = await until(lambda: state.read("a").processes, 60, "the next launch is spawned")
+    return psutil.Process(processes[0].pid)
 
 
 def process_tree(standby: StandbyStatus) -> list[psutil.Process]:

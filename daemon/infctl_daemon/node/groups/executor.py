@@ -58,7 +58,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         context = self._context
         match effect:
             case ev.SetTimer(name, launch, delay):
-                if name == "relaunch" and self.standby.is_waiting:
+                if name == "relaunch" and (self.standby.is_waiting or self.standby.is_loading):
                     delay = 0.0  # the standby's own start has kept the launches apart
                 if name == "retry":
                     self.retry_at = text_of(now_ms() + delay * 1000.0)
@@ -111,6 +111,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         launch = getattr(effect, "launch", "")
         if isinstance(effect, (*_STORE_EFFECTS, ev.RunCanary)):
             self._log(launch).debug("no response from etcd", effect=name, why=str(failure))
+            self.standby.note_store_failure()
             self._post(ev.StoreFailed(name, launch))
         elif isinstance(effect, (ev.SpawnLaunch, ev.AwaitLoad)):
             self._post(ev.SpawnFailed(launch, str(failure), classify_start_failure(failure)))
@@ -151,7 +152,8 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
             self._post(ev.SpawnFailed(name, error.message, classify_start_failure(error)))
             return
         assert launch.tree is not None
-        launch.finish_stage("prepare")
+        if not launch.loads_early:
+            launch.finish_stage("prepare")
         self._show_wait("")
         self._start_watches(launch)
         self._announce_to_hosts(launch, "loading")

@@ -224,7 +224,7 @@ class GroupLoop:
         launch = self.executor.launch
         standby = self.executor.standby
         seconds = self._launch_seconds
-        if launch is None or seconds is None:
+        if launch is None or seconds is None or launch.loads_early:
             return
         if "standby" in launch.start_seconds:
             seconds -= launch.start_seconds["standby"]

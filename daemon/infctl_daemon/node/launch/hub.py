@@ -63,22 +63,28 @@ async def resolve(context: NodeContext, repo: Repo) -> str:
 async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
     """Return the pool's commit for this id and ref, asking the hub if the pool has none yet. Raises StartFailed.
 
-    Waits for an unreachable store until it is cancelled: resolving without the store could split the pool.
+    Without the store it returns the commit that it last read, or waits: resolving anew could split the pool.
     """
     if repo.pinned:
         return repo.ref
     key = context.keys.pool_commit(pool, str(repo))
+    known = context.downloads.commits
     commit = ""
     while True:
         try:
             if (kv := await context.store.get(key)) is not None:
-                return decode(ModelCommit, kv.value).commit
+                known[key] = decode(ModelCommit, kv.value).commit
+                return known[key]
+            known.pop(key, None)
             commit = commit or await resolve(context, repo)
             record = ModelCommit(repo=repo.id, ref=repo.ref, commit=commit, by=f"node/{context.node}", at=now_text())
             if (await context.store.txn([Compare.absent(key)], [Put(key, encode(record))])).succeeded:
                 context.events.emit("model.resolved", f"pool/{pool}", message=f"{repo} is commit {commit}")
+                known[key] = commit
                 return commit
         except StoreError:
+            if key in known:
+                return known[key]
             await asyncio.sleep(STORE_RETRY)
 
 

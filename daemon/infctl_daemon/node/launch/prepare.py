@@ -106,7 +106,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     kv_event_args = _set_up_kv_events(context, launch, build, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
     kv_store_args = await kv_store.arguments(context, launch, build, warn)
-    gate_args = gate.add_gate(context, launch) if context.is_standby else ()
+    gate_args = gate.add_gate(context, launch) if context.is_standby and not launch.loads_early else ()
     _create_plan(launch, rendezvous)
     launch.key_path = key_path(context, launch.name)
     command = command_line.build(

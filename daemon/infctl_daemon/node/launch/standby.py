@@ -1,7 +1,7 @@
-"""Keeps a group's next launch waiting at SGLang's launch gate (ADR 22).
+"""Keeps a group's next launch waiting at SGLang's launch gate, or loads it while the store is away (ADR 22).
 
-Invariants: a standby has no generation and no key in the store; it starts only while the group is ready, so the launch
-after a failed one is cold; it is used only if a cold start would run the same; its failure never touches the group.
+Invariants: a standby has no generation and no key in the store; it loads only once the group's last launch is gone; it
+is used only if a cold start would run the same; its failure never touches the group.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from infctl.config.host_address import LOOPBACK
 from infctl.domain.engine.flags import TOKENIZER_PATH, values_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.group.restart import RestartPolicy
-from infctl.domain.group.standby import expects_launch, find_conflict, may_start
+from infctl.domain.group.standby import awaits_store, expects_launch, find_conflict, may_start
 from infctl.domain.group.state import Group
 from infctl.domain.ids import launch_id
 from infctl.store.records.cluster import GroupSpec, PoolSpec, StandbyStatus
@@ -39,6 +39,7 @@ from infctl_daemon.proc.tree import WatchedProcess
 SPEC_DELAY_SECONDS = 5.0  # after a daemon has listed the store, until its groups have seen their specs
 POLL_SECONDS = 0.25
 INPUTS_POLL_SECONDS = 30.0
+LOADING_EARLY = "it loads while etcd does not answer, and serves once it is registered"
 STOP_DEADLINE = 10.0
 RETRY_POLICY = RestartPolicy(first_delay=2.0, max_delay=600.0)
 
@@ -63,6 +64,7 @@ class Standby:
         self._on_change = on_change
         self._group_state = Group(group)
         self._phase_began = time.monotonic()
+        self._has_store_failed = False  # in the group's present phase
         self._active_launch: Launch | None = None
         self._lock = asyncio.Lock()  # the standby is either supervised or taken
         self._supervisor: asyncio.Task[None] | None = None
@@ -84,23 +86,39 @@ class Standby:
         return self.status is not None and self.status.phase == "waiting" and not self._failure
 
     @property
+    def is_loading(self) -> bool:
+        return self.launch is not None and self.launch.loads_early
+
+    @property
+    def _awaits_store(self) -> bool:
+        return self._has_store_failed and awaits_store(self._group_state, time.monotonic() - self._phase_began)
+
+    @property
     def is_coming(self) -> bool:
         return self._spec is not None and (self.status is None or self.status.phase in ("pending", "starting"))
 
     @property
     def _spec(self) -> GroupSpec | None:
-        """The group's latest spec, if it asks for a standby."""
+        """The group's latest spec, if it asks for a standby or needs one to load without the store."""
         entry = self._context.cluster.specs.get(self._group)
-        return entry[0] if entry and entry[0].standby and not self._is_stopped else None
+        if entry is None or self._is_stopped:
+            return None
+        spec, _ = entry
+        may_load_early = len(spec.placement) == 1 and (self.is_loading or self._awaits_store)
+        return spec if spec.standby or may_load_early else None
 
     def follow(self, group: Group, active_launch: Launch | None) -> None:
         """Note the group's state after a step, and supervise a standby if one is wanted."""
         if group.phase is not self._group_state.phase:
             self._phase_began = time.monotonic()
+            self._has_store_failed = False
         self._group_state = group
         self._active_launch = active_launch
         if self._spec is not None:
             self._ensure_supervisor()
+
+    def note_store_failure(self) -> None:
+        self._has_store_failed = True
 
     def _ensure_supervisor(self) -> None:
         if self._supervisor is None or self._supervisor.done():
@@ -116,6 +134,7 @@ class Standby:
             return
         with contextlib.suppress(AdoptionFailed):
             if launch := await adopt(self._standby_context, self._group, self._note_exit):
+                launch.loads_early = not launch.gate_port
                 self._begin(launch)
                 self._spec_due_at = time.monotonic() + SPEC_DELAY_SECONDS
         self._ensure_supervisor()
@@ -142,14 +161,18 @@ class Standby:
             return
         async with self._lock:
             spec = self._spec
-            obstacle = self._find_obstacle(spec) if spec else "it is no longer wanted"
-            if spec is None or obstacle:
+            if spec is None:
+                await self._end("it is no longer wanted")
+            elif obstacle := self._find_obstacle(spec):
                 await self._end(obstacle)
                 self._set_status("blocked", obstacle)
+            elif self._awaits_store and not self.is_loading:
+                await self._load_early(spec)
             elif self.launch is not None:
                 await self._check(self.launch, spec)
             elif self._is_due():
-                await self._start(spec)
+                if (pool := await self._resolve_pool(spec)) is not None:
+                    await self._start(spec, pool, loads_early=False)
             elif not self._failure_count:
                 self._set_status("pending", "it starts once the group is ready")
 
@@ -159,9 +182,10 @@ class Standby:
 
     def _find_obstacle(self, spec: GroupSpec) -> str:
         """Return why the group must not have a standby now, or ""."""
-        if conflict := find_conflict(hosts=len(spec.placement), dp=spec.dp, port=spec.port):
+        has_gate = not self.is_loading and (self.launch is not None or not self._awaits_store)
+        if has_gate and (conflict := find_conflict(hosts=len(spec.placement), dp=spec.dp, port=spec.port)):
             return conflict
-        if self._context.address != LOOPBACK and (why_off := plugin.why_off(spec)):
+        if has_gate and self._context.address != LOOPBACK and (why_off := plugin.why_off(spec)):
             return f"{gate.EXPOSED}, but {why_off}"
         now = time.monotonic()
         if now >= self._spec_due_at and not expects_launch(self._group_state, now - self._phase_began):
@@ -170,15 +194,32 @@ class Standby:
             return "the next launch uses other GPUs"
         return self._context.gpus.refuse_standby(spec)
 
-    async def _start(self, spec: GroupSpec) -> None:
-        pool = await self._resolve_pool(spec)
-        if pool is None:
+    async def _load_early(self, spec: GroupSpec) -> None:
+        """Open the standby's gate, or start one without a gate. The claim takes it over once the store answers."""
+        launch = self.launch
+        if await self._context.gpus.refuse(spec):
             return
-        launch = Launch(launch_id(self._group, os.urandom(5)), spec, pool, generation=0)
+        if launch is None:
+            if self._active_launch is not None and time.monotonic() >= self._retry_at:
+                await self._start(spec, self._active_launch.pool, loads_early=True)
+        elif failure := self._find_failure(launch):
+            await self._fail(failure)
+        elif launch.tree is not None and await gate.release(self._context, launch):
+            launch.gate_port = 0
+            launch.loads_early = launch.tree.loading = True
+            launch.stage_began = time.monotonic()
+            await lifecycle.record(self._standby_context, launch)
+            self._set_status("starting")
+            self._emit("standby.loading", launch, LOADING_EARLY)
+
+    async def _start(self, spec: GroupSpec, pool: PoolSpec, *, loads_early: bool) -> None:
+        launch = Launch(launch_id(self._group, os.urandom(5)), spec, pool, generation=0, loads_early=loads_early)
         launch.standby_inputs = await digest_inputs(self._context, spec, pool)
         await asyncio.to_thread(self._state.write, self._state.read(self._group).begun(launch.name, lease=0))
         self._standby_context.cores = dict(self._context.cores)
         self._begin(launch)
+        if loads_early:
+            self._emit("standby.loading", launch, LOADING_EARLY)
 
     def _begin(self, launch: Launch) -> None:
         self.launch = launch
@@ -217,6 +258,8 @@ class Standby:
     async def _check(self, launch: Launch, spec: GroupSpec) -> None:
         if failure := self._find_failure(launch):
             await self._fail(failure)
+        elif launch.loads_early:
+            return  # the store cannot say whether it is outdated; `offer` will ask
         elif await self._is_outdated(launch, spec):
             await self._end("the spec, the model or the software has changed")
         elif launch.tree is not None and not self.is_waiting and await gate.is_waiting(self._context, launch):
@@ -231,7 +274,7 @@ class Standby:
             return self._failure
         if launch.tree is not None and launch.tree.stopped:
             return "one of its processes was stopped by a signal"
-        if self.is_waiting:
+        if self.is_waiting or launch.loads_early:
             return ""
         if launch.tree is not None and gate.is_exposed(launch):
             return f"{gate.EXPOSED}, but the plugin did not load"
@@ -287,7 +330,8 @@ class Standby:
             launch.pool = claim.pool
             launch.generation = claim.generation
             launch.lease = claim.lease
-            launch.stage_began = claim.stage_began
+            if not launch.loads_early:
+                launch.stage_began = claim.stage_began
             attach_engine(context, launch, launch.model)
             launch.tree.loading = True
             launch.tree.on_change = lambda: context.record_soon(lifecycle.record(context, launch))

@@ -61,6 +61,7 @@ class Launch:
     encrypted: bool = False  # the engine serves TLS
     bootstrap_port: int = 0  # of a prefill worker
     gate_port: int = 0  # of a standby, until it is released
+    loads_early: bool = False  # it loads as a standby, because its group cannot claim a generation
     standby_inputs: str = ""  # a digest of what it was prepared from, if it began as a standby
     engine: EngineClient | None = None
     canary: Canary | None = None
