@@ -17,6 +17,7 @@ from statistics import median
 from typing import Any
 
 from bench.harness.report import make_report
+from infctl_engine.cost_curve import CostCurve
 from infctl_engine.kv_tier import Settings, Tier
 
 BLOCK_BYTES = 4_500_000
@@ -35,7 +36,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         settings = Settings(folder, "0" * 32, "bench", size=2**40, timeout=1.0)
-        assert Tier(settings, lambda: 0).save(keys, None, BLOCK_TOKENS, lambda _: block) == len(keys)
+        assert Tier(settings, CostCurve()).save(keys, None, BLOCK_TOKENS, lambda _: block) == len(keys)
         results = {"read": _measure(settings, keys, lambda *_: None), "with_copy": _measure(settings, keys, copy_page)}
     return make_report(results, ["infctl"])
 
@@ -45,7 +46,9 @@ def _measure(settings: Settings, keys: list[str], use: Callable[[int, memoryview
     token_rates = []
     given_up = 0
     for _ in range(9):
-        tier = Tier(settings, lambda: PREFILL_RATE)
+        prefill_cost = CostCurve()
+        prefill_cost.add(PREFILL_RATE, depth=0, seconds=1)
+        tier = Tier(settings, prefill_cost)
         cpu_before = time.process_time()
         began = time.monotonic()
         loaded = tier.load(keys, BLOCK_BYTES, BLOCK_TOKENS, use)

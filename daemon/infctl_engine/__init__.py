@@ -18,7 +18,18 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from infctl_engine import hooks, kv_running, penalties, prefill_rate, publish_times, replay, seeds, startup
+from infctl_engine import (
+    hooks,
+    kv_running,
+    kv_setup,
+    penalties,
+    prefill_cost,
+    publish_times,
+    replay,
+    seeds,
+    slices,
+    startup,
+)
 
 
 def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
@@ -52,7 +63,8 @@ def install() -> None:
     hooks.NEEDED_BY["seed"] = seeds.HOOKS if has_seeds else seeds.HOOKS_0_5
     guarded |= hooks.NEEDED_BY["seed"]
     if _mentions("mem_cache/hicache_storage.py", "l3_page_span"):  # as the KV store needs
-        guarded |= prefill_rate.HOOKS | publish_times.HOOKS | kv_running.HOOKS
+        guarded |= prefill_cost.HOOKS | publish_times.HOOKS | kv_running.HOOKS | kv_setup.HOOKS | slices.HOOKS
+        hooks.NEEDED_BY[slices.NAME] = slices.HOOKS
     guarded["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
     for target, hook in guarded.items():
         HookRegistry.register(f"{hooks.PACKAGE}.{target}", hooks.guard(hook), HookType.AROUND)

@@ -13,7 +13,7 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, 
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.utils import get_hash_str
 
-from infctl_engine import prefill_rate
+from infctl_engine import prefill_cost
 from infctl_engine.kv_tier import Settings, Tier
 
 _KV = "kv"
@@ -28,7 +28,9 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         self._config = config
         self.registered_pools: dict[str, Any] = {}
         first = not (config.tp_rank or config.pp_rank or config.attn_cp_rank)
-        self._tier = Tier(Settings(**config.extra_config["infctl"]), prefill_rate.measured, first=first)
+        writers = config.pp_size * (1 if config.is_rank_replicated else config.tp_size)
+        self._tier = Tier(Settings(**config.extra_config["infctl"]), prefill_cost.curve, first=first, writers=writers)
+        self.fills_gaps = bool(config.extra_config.get("infctl_fills_gaps"))  # for `kv_setup`
         get_hash_str(array("q", [0]))  # its first use compiles C++, which would stall the first long prompt
 
     def on_host_pools_registered(self) -> None:
@@ -65,7 +67,7 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         form = config.model_name, getattr(host, "layout", ""), host.page_size  # the name includes the KV's dtype
         return [f"{pool} {shard} {form} {key}" for key in keys]
 
-    def _load(self, name: str, pool: Any, keys: list[str], indices: Any) -> list[bool]:
+    def _load(self, name: str, pool: Any, keys: list[str], indices: Any, info: Any) -> list[bool]:
         span = l3_page_span(pool)
         dummy_page = pool.get_dummy_flat_data_page()
 
@@ -74,7 +76,8 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
             pool.set_from_flat_data_page(int(indices[index * span]), page)
 
         tokens = span if name == _KV else 0  # so that other pools do not count them again
-        loaded = self._tier.load(self._keys(name, keys), dummy_page.nbytes, tokens, copy_page)
+        depth = tokens * len(info.prefix_keys or ()) if info else 0
+        loaded = self._tier.load(self._keys(name, keys), dummy_page.nbytes, tokens, copy_page, depth)
         return [index < loaded for index in range(len(keys))]
 
     def _save(self, name: str, pool: Any, keys: list[str], indices: Any, info: Any) -> list[bool]:
@@ -101,7 +104,7 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         return sum(self._tier.present(self._keys(_KV, keys)))
 
     def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
-        return self._load(_KV, self.mem_pool_host, keys, host_indices)
+        return self._load(_KV, self.mem_pool_host, keys, host_indices, extra_info)
 
     def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
         return self._save(_KV, self.mem_pool_host, keys, host_indices, extra_info)
@@ -128,7 +131,9 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         pools = self.registered_pools
         return {
-            transfer.name: self._load(transfer.name, pools[transfer.name], transfer.keys or [], transfer.host_indices)
+            transfer.name: self._load(
+                transfer.name, pools[transfer.name], transfer.keys or [], transfer.host_indices, None
+            )
             for transfer in transfers
         }
 

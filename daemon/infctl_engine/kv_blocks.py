@@ -30,12 +30,17 @@ from typing import BinaryIO
 
 import xxhash
 
+from infctl_engine import host_memory
+
+SHARED_MEMORY = Path("/dev/shm")
 STAGING = "staging"
 BLOCKS = "blocks"
 USAGE = "usage.json"
 NO_PARENT = "0" * 32
 NAME = re.compile(r"[0-9a-f]{32}")
 FILE = re.compile(r"(?P<launch>[a-z0-9][-a-z0-9.]*)\.[0-9a-f]{16}\.(?P<parent>[0-9a-f]{32})\.kv")
+
+_ENGINE_SHM_BYTES = 8 * 2**30  # NCCL and SGLang need /dev/shm too; their manuals ask for a few GiB
 
 _MAGIC = b"infctlK1"
 _SEAL = struct.Struct("<8s32sQI")
@@ -67,9 +72,14 @@ def check_private(folder: Path) -> None:
 
 
 def free_bytes(folder: Path) -> int:
-    """Return how much the file system can still take. A reserve is left for whatever else is on it."""
+    """Return how much the file system can still take; below 0, it has too much. A reserve is left for others.
+
+    All that is in /dev/shm together never gets more memory than remains available beside it.
+    """
     disk = shutil.disk_usage(folder)
-    return disk.free - min(2**30, disk.total // 20)
+    if folder.parent != SHARED_MEMORY:
+        return disk.free - min(2**30, disk.total // 20)
+    return min(disk.free - min(_ENGINE_SHM_BYTES, disk.total // 2), (host_memory.available_bytes() - disk.used) // 2)
 
 
 def copies(record: Path) -> list[Path]:

@@ -36,7 +36,8 @@ class Order:
 
     `verify` reads every block. `clean` deletes orphans, bad blocks, those beyond the limits, and those of the launches
     in `drop`, where `*` means all. `owner` (uid and gid) creates the folder. A sweep less than `fresh` seconds ago
-    stands in for this one, except for unfinished writes.
+    stands in for this one, except for unfinished writes. Without a `size`, the limit that was last recorded stays.
+    `remove` also deletes the folder itself, if that is all it has.
     """
 
     folder: str
@@ -48,6 +49,7 @@ class Order:
     drop: list[str] = field(default_factory=list)
     owner: list[int] = field(default_factory=list)
     fresh: float = 0.0
+    remove: bool = False
 
 
 @dataclass
@@ -125,14 +127,13 @@ def _is_bad(copy: _Copy) -> bool:
     return False
 
 
-def _choose_removals(copies: list[_Copy], bad: set[Path], order: Order) -> dict[Path, str]:
+def _choose_removals(copies: list[_Copy], bad: set[Path], order: Order, limit: int | None) -> dict[Path, str]:
     """Return the copies to delete, each with its reason."""
     removals = dict.fromkeys(bad, "corrupt")
     removals |= {copy.path: "dropped" for copy in copies if copy.launch in order.drop or "*" in order.drop}
     candidates = _sort_by_last_use([copy for copy in copies if copy.path not in removals])
     total = sum(copy.size for _, copy in candidates)
-    limit = min(order.size, total + blocks.free_bytes(Path(order.folder)))
-    target_bytes = limit * EVICT_TO if order.size and total > limit * EVICT_ABOVE else total
+    target_bytes = limit * EVICT_TO if limit is not None and total > limit * EVICT_ABOVE else total
     oldest = time.time() - order.max_age if order.max_age else 0.0
     for used_at, copy in candidates:
         if used_at < oldest or total > target_bytes:
@@ -141,13 +142,26 @@ def _choose_removals(copies: list[_Copy], bad: set[Path], order: Order) -> dict[
     return removals
 
 
-def _read_recent_usage(order: Order) -> dict[str, Any]:
-    """Return the last sweep's usage if it stands in for this one. A large store is swept less often."""
-    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+def _read_usage(order: Order) -> tuple[dict[str, Any], int]:
+    """Return the last sweep's usage if it stands in for this one, and its limit. A large store is swept less often."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
         usage = json.loads(Path(order.folder, blocks.USAGE).read_bytes())
-        if order.fresh and 0 <= time.time() - usage["swept_at"] < max(order.fresh, 10 * usage["seconds"]):
-            return {"blocks": int(usage["blocks"]), "bytes": int(usage["bytes"])}
-    return {}
+        limit = int(usage.get("limit", 0))
+        is_fresh = 0 <= time.time() - usage["swept_at"] < max(order.fresh, 10 * usage["seconds"])
+        if order.fresh and is_fresh and not order.drop and blocks.free_bytes(Path(order.folder)) >= 0:
+            return {"blocks": int(usage["blocks"]), "bytes": int(usage["bytes"])}, limit
+        return {}, limit
+    return {}, 0
+
+
+def _remove_empty(folder: Path) -> None:
+    """Delete the store's own files and directories. Anything else stays, and keeps its parents."""
+    for path, _ in _children(folder / blocks.STAGING, blocks.FILE, files=True):
+        path.unlink(missing_ok=True)
+    (folder / blocks.USAGE).unlink(missing_ok=True)
+    for directory, _, _ in os.walk(folder, topdown=False):
+        with contextlib.suppress(OSError):
+            os.rmdir(directory)
 
 
 def sweep(order: Order) -> dict[str, Any]:
@@ -158,8 +172,12 @@ def sweep(order: Order) -> dict[str, Any]:
     staged = [_describe_copy(*file) for file in _children(folder / blocks.STAGING, blocks.FILE, files=True)]
     orphans = [copy for copy in staged if _is_orphan(copy, order)]
     report: dict[str, Any] = {"writing": len(staged) - len(orphans)}
-    usage = {} if order.drop else _read_recent_usage(order)
+    usage, limit = _read_usage(order)
     copies, empty_records = ([], []) if usage else _list_published(folder)
+    size = order.size or limit
+    room = sum(copy.size for copy in copies) + blocks.free_bytes(folder)
+    if order.size and not usage:
+        limit = max(0, min(size, room))
     bad = {copy.path for copy in copies if order.verify and _is_bad(copy)}
     if order.clean:
         for copy in orphans:
@@ -167,7 +185,7 @@ def sweep(order: Order) -> dict[str, Any]:
         for record in empty_records:
             with contextlib.suppress(OSError):
                 record.rmdir()
-        removals = _choose_removals(copies, bad, order)
+        removals = _choose_removals(copies, bad, order, min(size, room) if size else None)
         for path in removals:
             blocks.remove(path)
         report["removed"] = Counter(removals.values()) + Counter(orphan=len(orphans) + len(empty_records))
@@ -181,8 +199,10 @@ def sweep(order: Order) -> dict[str, Any]:
         usage = {"blocks": len(copies), "bytes": sum(copy.size for copy in copies)}
         report["by_identity"] = Counter(copy.identity for copy in copies)
         if order.clean:
-            _record_usage(folder, usage | {"swept_at": time.time(), "seconds": time.time() - began})
-    return report | usage
+            _record_usage(folder, usage | {"limit": limit, "swept_at": time.time(), "seconds": time.time() - began})
+    if order.remove:
+        _remove_empty(folder)
+    return report | usage | {"limit": limit}
 
 
 def _record_usage(folder: Path, usage: dict[str, Any]) -> None:

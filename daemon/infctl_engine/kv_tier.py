@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from infctl_engine import kv_blocks as blocks
+from infctl_engine.cost_curve import CostCurve
 from infctl_engine.publish_times import PublishTimes
 
 log = logging.getLogger("infctl")
@@ -38,7 +39,7 @@ _WRITE_TIMEOUTS = 10  # no request waits for a write
 
 @dataclass(frozen=True)
 class Settings:
-    """What the daemon tells an engine. `size` is in bytes, `timeout` in seconds."""
+    """What the daemon tells an engine. `size` is in bytes; with 0, the last sweep's limit applies."""
 
     folder: str
     identity: str
@@ -111,7 +112,7 @@ class _Threads:
 
 
 class Tier:
-    """`prefill_rate` returns the tokens per second that the engine computes, or 0 if it does not know yet.
+    """`prefill_cost` is what the engine would need to compute instead. So many of its ranks are `writers`.
 
     Methods take the `tokens` of one block for the metrics. A rank that is not the `first` of its replica counts none.
     Loads are timed by `load_clock`.
@@ -120,9 +121,10 @@ class Tier:
     def __init__(
         self,
         settings: Settings,
-        prefill_rate: Callable[[], float],
+        prefill_cost: CostCurve,
         *,
         first: bool = True,
+        writers: int = 1,
         files: BlockFiles = blocks,
         load_clock: Callable[[], float] = lambda: time.monotonic(),
     ) -> None:
@@ -130,7 +132,9 @@ class Tier:
         self._load_clock = load_clock
         self._settings = settings
         self._folder = Path(settings.folder)
-        self._prefill_rate = prefill_rate
+        self._prefill_cost = prefill_cost
+        self._writers = writers
+        self._saved_seconds = 0.0  # by recent loads, compared with computing; they come in small batches
         self._is_first_rank = first
         self._reads = _Threads(settings.timeout)
         self._writes = _Threads(settings.timeout * _WRITE_TIMEOUTS)
@@ -154,14 +158,20 @@ class Tier:
                     presence.append(bool(copies))
         return presence + [False] * (len(keys) - len(presence))
 
-    def load(self, keys: Sequence[str], size: int, tokens: int, use: Callable[[int, memoryview], None]) -> int:
+    def load(
+        self, keys: Sequence[str], size: int, tokens: int, use: Callable[[int, memoryview], None], depth: int = 0
+    ) -> int:
         """Call `use` with the index and KV of each leading block that is intact, and return their number.
 
-        `use` must copy the KV. Loading stops once computing would have been faster, with some slack for a hiccup.
+        `use` must copy the KV. The first block follows `depth` tokens. Loading stops once computing would have been
+        faster, but a hiccup may use up what earlier loads have saved.
         """
         loaded = 0
         began = self._load_clock()
-        rate = self._prefill_rate()
+        middle = depth + len(keys) * tokens / 2
+        cost = self._prefill_cost
+        block_seconds = tokens * cost.seconds_per_token(middle) * cost.guess_slowdown(middle)
+        slack = self._settings.timeout / 4 + self._saved_seconds
         if not self._reads.paused:
             with self._count_failures():
                 self._reads.call(partial(blocks.check_private, self._folder))
@@ -172,10 +182,12 @@ class Tier:
                         break
                     use(loaded, data)
                     loaded += 1
-                    elapsed = self._load_clock() - began - self._settings.timeout / 4
-                    if rate and tokens and elapsed > max(loaded, _THREADS) * tokens / rate:
+                    if block_seconds and self._load_clock() - began > slack + max(loaded, _THREADS) * block_seconds:
                         self._reads.pause()
                         raise _Slow("loading is slower than computing")
+        if block_seconds:
+            saved = self._saved_seconds + loaded * block_seconds - (self._load_clock() - began)
+            self._saved_seconds = 0.0 if self._reads.paused else min(saved, self._settings.timeout)
         if not self._is_first_rank:
             tokens = 0
         self._count(reused=loaded * tokens, recomputed=(len(keys) - loaded) * tokens)
@@ -187,8 +199,8 @@ class Tier:
         saved = 0
         given_up = threading.Event()
 
-        def jobs(room: float, stored: list[list[Path]]) -> Iterator[Callable[[], bool]]:
-            for index, (key, parent_key) in enumerate(zip(keys, (after, *keys), strict=False)):
+        def jobs(room: float, stored: list[list[Path]], start: int) -> Iterator[Callable[[], bool]]:
+            for index in range(start, len(keys)):
                 if stored[index]:
                     yield lambda: False
                     continue
@@ -197,15 +209,17 @@ class Tier:
                 if not self._take_room(block.nbytes + blocks.SEAL_BYTES, room):
                     yield _raise_full
                     return
+                parent_key = keys[index - 1] if index else after
                 parent = self._record_path(parent_key).name if parent_key else blocks.NO_PARENT
-                yield partial(self._write, key, parent, block, given_up)
+                yield partial(self._write, keys[index], parent, block, given_up)
 
         if not self._writes.paused:
             with self._count_failures():
                 try:
                     room = self._writes.call(self._measure_room)
-                    stored = list(self._writes.run(partial(blocks.copies, self._record_path(key)) for key in keys))
-                    for written in self._writes.run(jobs(room, stored)):
+                    stored = self._writes.call(lambda: [blocks.copies(self._record_path(key)) for key in keys])
+                    saved = next((index for index, copies in enumerate(stored) if not copies), len(keys))
+                    for written in self._writes.run(jobs(room, stored, saved)):
                         saved += 1
                         self._count(written=tokens if written and self._is_first_rank else 0)
                 finally:
@@ -263,13 +277,15 @@ class Tier:
             usage = json.loads((self._folder / blocks.USAGE).read_bytes())
             swept_at = float(usage["swept_at"])
             used = int(usage["bytes"])
+            size = self._settings.size or int(usage["limit"])
         except (FileNotFoundError, ValueError, LookupError, TypeError):
             swept_at = 0.0
             used = 0
+            size = self._settings.size
         if swept_at != self._swept_at:
             self._swept_at = swept_at
             self._written = 0
-        return min(self._settings.size - used, self._written + blocks.free_bytes(self._folder))
+        return min((size - used) / self._writers, self._written + blocks.free_bytes(self._folder) / self._writers)
 
     def _take_room(self, size: int, room: float) -> bool:
         with self._lock:
@@ -280,9 +296,10 @@ class Tier:
 
     def _write(self, key: str, parent: str, data: memoryview, given_up: threading.Event) -> bool:
         record = self._record_path(key)
-        return self._files.write(
-            self._folder, record, self._settings.launch, parent, data, lambda: not given_up.is_set()
-        )
+        launch = self._settings.launch
+        is_written = self._files.write(self._folder, record, launch, parent, data, lambda: not given_up.is_set())
+        self._count(written_bytes=data.nbytes * is_written)
+        return is_written
 
     @contextlib.contextmanager
     def _count_failures(self) -> Iterator[None]:

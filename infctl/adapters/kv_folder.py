@@ -22,7 +22,7 @@ class KvFolderUnusable(InfctlError):
 
 
 class FolderReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What the folder holds afterwards. `removed` counts by reason, and `freed` is in bytes."""
+    """What the folder holds afterwards. `removed` counts by reason, and `freed` and `limit` are in bytes."""
 
     blocks: int
     bytes: int
@@ -32,6 +32,7 @@ class FolderReport(msgspec.Struct, frozen=True, kw_only=True):
     corrupt: list[str] = msgspec.field(default_factory=list)
     removed: dict[str, int] = msgspec.field(default_factory=dict)
     freed: int = 0
+    limit: int = 0
 
 
 async def sweep(folder: Path, seconds: float, *, patient: bool = False, **order: Any) -> FolderReport:

@@ -44,6 +44,7 @@ FRAMES = "frames"  # incremental frames
 CHAT = "chat"  # SGLang's own chat layer; only together with FRAMES
 ROUTE_CAPABILITIES = frozenset({FRAMES, CHAT})
 PACKED_IDS = "packed_ids"  # a prompt may travel as bytes; no request needs that
+KV_MEMORY_PATH = "/dev/shm"  # where a KV store in memory has its folder; systemd lets every service write there
 
 
 @dataclass(frozen=True, slots=True)

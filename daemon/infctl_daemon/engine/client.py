@@ -234,6 +234,11 @@ class EngineClient:
         status, data = await self._request("GET", HOOKS_PATH, timeout, fresh=True)
         return str(data.get(capability, "")) if status == 200 and isinstance(data, dict) else ""
 
+    async def has_hooks(self, name: str, timeout: float) -> bool:
+        """Check whether the plugin knows these hooks, and can run them. Raises NotReady."""
+        status, data = await self._request("GET", HOOKS_PATH, timeout, fresh=True)
+        return status == 200 and isinstance(data, dict) and data.get(name) == ""
+
     async def frames(
         self, prompt: list[int], tokens: int, rid: str, timeout: float, parser_state: str = ""
     ) -> list[WireFrame]:

@@ -12,10 +12,11 @@ from infctl.domain.engine.flags import flag_name, value_of
 from infctl.domain.model import Role
 from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.version import Version
+from infctl_engine.kv_setup import PAGE_TOKENS
 from infctl_engine.kv_tier import Settings
 
 CONFIG = "--hicache-storage-backend-extra-config"
-PAGE_TOKENS = 64
+_CHECKPOINT_LEVEL = "--hybrid-cache-checkpoints-level"
 _CONFLICTS = (
     "--hicache-storage-backend",
     CONFIG,
@@ -60,8 +61,11 @@ def identity(spec: GroupSpec, version: Version, contents: Sequence[str]) -> str:
     return hashlib.sha256(json.dumps([spec.engine, version, contents, layout, kv_flags]).encode()).hexdigest()[:32]
 
 
-def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
-    """Return the engine's arguments. SGLang's own deadline for a whole prefix only backs up the backend's."""
+def arguments(spec: GroupSpec, settings: Settings, *, has_older_host: bool) -> tuple[str, ...]:
+    """Return the engine's arguments. SGLang's own deadline for a whole prefix only backs up the backend's.
+
+    All ranks must agree, so a group that `has_older_host` gets the arguments of release 0.4.
+    """
     config = {
         "backend_name": "infctl",
         "module_path": "infctl_engine.kv_backend",
@@ -71,9 +75,12 @@ def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
         "prefetch_timeout_base": settings.timeout,
         "prefetch_timeout_per_ki_token": settings.timeout,
         "infctl": asdict(settings),
+        "infctl_fills_gaps": not has_older_host,
     }
     flags = ("--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic", CONFIG, json.dumps(config))
-    return flags if value_of(spec.engine_args, "--page-size") else (*flags, "--page-size", str(PAGE_TOKENS))
+    # At the default level, a model with recurrent state stores a prompt only when its answer ends. Others ignore it.
+    flag, default = ("--page-size", str(PAGE_TOKENS)) if has_older_host else (_CHECKPOINT_LEVEL, "3")
+    return flags if value_of(spec.engine_args, flag) else (*flags, flag, default)
 
 
 def is_in_traceback(log: bytes) -> bool:

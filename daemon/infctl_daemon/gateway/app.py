@@ -157,7 +157,7 @@ class Gateway(Components):
             self._engine_tls, self.kv_feeds, self.response_store, self.response_store.lease,
             *{self.budget, self._etcd_budget},
             self.renewal, self.detector.pairs, self._stragglers, self._valkey, self.migrator,
-            self._turns, self._conversation_moves,
+            self._turns, self._conversation_moves, self._checkpoints,
         )  # fmt: skip
         once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
         return [

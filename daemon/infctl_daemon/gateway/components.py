@@ -73,6 +73,7 @@ from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
+from infctl_daemon.gateway.scheduler.output_checkpoints import OutputCheckpoints
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
@@ -293,6 +294,7 @@ class Components:
             context, table, registry, router, self.prefill_queue, conversations
         )
         self.prefill_queue.on_copy_ended = moves.on_copy_ended
+        self._checkpoints = OutputCheckpoints(context, table, registry, sender, self.admission.wake)
         self._peer_state = PeerState(context, table, self.admission, self.replays, conversations, self.store)
         pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
         self.detector = FailureDetector(

@@ -67,6 +67,9 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     cache_salt: str = ""
     kv_events: bool = False  # the engine was told to publish them to the daemon
     kv_identity: str = ""
+    kv_cache_bytes: int = 0
+    cuts_slices: bool = False
+    has_recurrent_state: bool = False
     task: str = ""  # of an embedding or rerank engine
     # in place of `model`, so that an older daemon cannot adopt such an engine and send it a generation
     embedding_model: dict[str, Any] | None = None

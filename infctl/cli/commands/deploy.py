@@ -73,6 +73,9 @@ def deploy(
     kv_store: Annotated[
         str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
     ] = None,
+    kv_in_memory: Annotated[
+        bool, typer.Option("--kv-in-memory", help="Keep KV in host memory, for faster replays.")
+    ] = False,
     warm_up: Annotated[
         bool | None, typer.Option("--warm-up/--no-warm-up", help="Compile sampling code before serving.")
     ] = None,
@@ -89,6 +92,8 @@ def deploy(
     check_output(output or "yaml", "yaml")
     if output and not dry_run:
         raise UsageError("--output needs --dry-run")
+    if kv_in_memory and kv_store is not None:
+        raise UsageError("--kv-in-memory cannot be combined with --kv-store")
     if mounts and not image:
         raise UsageError("--mount needs --image")
     seconds = parse_duration(timeout, "--timeout")
@@ -108,6 +113,7 @@ def deploy(
         selector=labels_of(labels) if labels else {},
         gpus=gpus.split(",") if gpus else (),
         kv_store=kv_store,
+        kv_in_memory=kv_in_memory,
         warm_up=warm_up,
         standby=standby,
     )

@@ -25,7 +25,7 @@ from infctl.client.serve.arguments import read_arguments
 from infctl.client.serve.host import SglangMissing
 from infctl.client.serve.image import add_image
 from infctl.client.serve.instance import Instance
-from infctl.client.serve.plan import ServePlan, add_gateway_limits, add_kv_store, make_plan, port_of
+from infctl.client.serve.plan import ServePlan, add_gateway_limits, add_kv_memory, add_kv_store, make_plan, port_of
 from infctl.domain.errors import UsageError
 
 HELP = """Serve a model on this machine: etcd, a node daemon, a gateway and one SGLang for each replica.
@@ -68,6 +68,9 @@ def serve(
     kv_store: Annotated[
         str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
     ] = None,
+    kv_in_memory: Annotated[
+        bool, typer.Option("--kv-in-memory", help="Keep KV in host memory, for faster replays.")
+    ] = False,
     cors_origins: Annotated[
         str, typer.Option("--cors-origins", metavar="ORIGIN,...", help="Web origins that may call it, or '*'.")
     ] = "",
@@ -91,6 +94,8 @@ def serve(
     check_output(output or "yaml", "yaml")
     if output and not dry_run:
         raise UsageError("--output needs --dry-run")
+    if kv_in_memory and kv_store is not None:
+        raise UsageError("--kv-in-memory cannot be combined with --kv-store")
     if mounts and not image:
         raise UsageError("--mount needs --image")
     if runtime and (not image or runtime not in ("podman", "docker")):
@@ -122,6 +127,8 @@ def serve(
             plan = replace(plan, runtime=runtime or plan.runtime)
         if kv_store is not None:
             add_kv_store(plan.document, kv_store, dry_run=dry_run)
+        if kv_in_memory:
+            add_kv_memory(plan.document)
         if gateway_limits:
             add_gateway_limits(plan, gateway_limits)
         for note in plan.notes:

@@ -57,6 +57,7 @@ class DeployOptions:
     selector: Mapping[str, str]
     gpus: Sequence[str]
     kv_store: str | None
+    kv_in_memory: bool = False
     warm_up: bool | None
     standby: bool | None
 
@@ -97,6 +98,8 @@ class Deployment:
         self._set_engine()
         if options.kv_store is not None:
             plan.add_kv_store(self.document, options.kv_store, dry_run=True)
+        if options.kv_in_memory:
+            plan.add_kv_memory(self.document)
 
     def _choose_name(self, model: str) -> str:
         pools = self._snapshot.pools

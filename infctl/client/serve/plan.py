@@ -28,6 +28,7 @@ from infctl.domain.engine.hub import repo_of
 from infctl.domain.engine.settings import ASSUMED_MAX_RUNNING, DEFAULT_MAX_QUEUED
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.gpu.sample import NodeSample
+from infctl.domain.model import KV_MEMORY_PATH
 
 ONLY_REPLICA_ATTEMPTS = 10  # several poison requests may come before one is refused
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
@@ -170,6 +171,10 @@ def add_kv_store(document: dict[str, Any], folder: str, *, dry_run: bool) -> Non
         if not os.access(path, os.W_OK | os.X_OK):
             raise UsageError(f"--kv-store: {path} is not writable", hint=hint)
     document["spec"]["kvStore"] = {"path": path}
+
+
+def add_kv_memory(document: dict[str, Any]) -> None:
+    document["spec"]["kvStore"] = {"path": KV_MEMORY_PATH, "sizeMib": 0}
 
 
 def add_gateway_limits(plan: ServePlan, path: str) -> None:

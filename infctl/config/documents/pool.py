@@ -14,6 +14,7 @@ from infctl.config.documents.replicas import RolePart, RolloutPart
 from infctl.config.validation.check import Part
 from infctl.config.validation.values import AbsolutePath, Metadata, PlainText, ServedModel
 from infctl.config.validation.yaml_source import Document, Problem
+from infctl.domain.model import KV_MEMORY_PATH
 from infctl.domain.routing.conversations import CACHE_WAIT_SECONDS
 
 _DEFAULT_CANARY_TOKENS = 8
@@ -44,7 +45,7 @@ class KvStorePart(Part):
     """The folder in which the pool's groups share KV, its limits, and how long a read may take."""
 
     path: Annotated[AbsolutePath, Field(min_length=1, max_length=1024)]
-    size_mib: int = Field(default=51_200, ge=1, le=2**40)
+    size_mib: int = Field(default=51_200, ge=0, le=2**40)
     max_age_seconds: float = Field(default=86_400.0, ge=1)
     timeout_seconds: float = Field(default=1.0, gt=0, le=60)
 
@@ -80,7 +81,17 @@ class PoolDocument(Part):
 
 def pool_problems(document: Document) -> list[Problem]:
     """Check the constraints between a pool's keys, even if other keys are invalid."""
-    return [*_canary_problems(document), *replica_problems(document)]
+    return [*_canary_problems(document), *_kv_store_problems(document), *replica_problems(document)]
+
+
+def _kv_store_problems(document: Document) -> list[Problem]:
+    match document.data:
+        case {"spec": {"kvStore": {"sizeMib": 0, "path": str(path)}}} if path != KV_MEMORY_PATH:
+            hint = f"give a size, or set path to {KV_MEMORY_PATH}"
+            return [
+                document.problem(("spec", "kvStore", "sizeMib"), "is 0, which only a store in memory may have", hint)
+            ]
+    return []
 
 
 def _canary_problems(document: Document) -> list[Problem]:

@@ -54,6 +54,14 @@ def kv_tokens(settings: Settings) -> int:
     return _read_int(settings, "max_total_num_tokens")
 
 
+def kv_cache_bytes(settings: Settings) -> int:
+    """Return the size of the KV cache on one GPU; 0 if the engine does not say, or it is tiny."""
+    match settings:
+        case {"internal_states": [{"memory_usage": {"kvcache": float(gib)}}, *_]}:
+            return int(gib * 2**30)
+    return 0
+
+
 def cache_tokens(settings: Settings) -> int:
     """Return how many tokens one scheduler can keep cached; 0 if the engine does not say, or has shared storage.
 
@@ -65,10 +73,8 @@ def cache_tokens(settings: Settings) -> int:
     if not settings.get("enable_hierarchical_cache"):
         return device_tokens
     match settings:
-        case {"hicache_size": int(size) | float(size), "internal_states": [{"memory_usage": {"kvcache": gib}}, *_]} if (
-            size > 0 and isinstance(gib, float) and gib > 0
-        ):
-            return int(device_tokens * max(1.0, size * 1e9 / (gib * 2**30)))
+        case {"hicache_size": int(size) | float(size)} if size > 0 and (device_bytes := kv_cache_bytes(settings)) > 0:
+            return int(device_tokens * max(1.0, size * 1e9 / device_bytes))
         case {"hicache_ratio": int(ratio) | float(ratio)} if not settings.get("hicache_size"):
             return int(device_tokens * max(1.0, ratio))
     return 0

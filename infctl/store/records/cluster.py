@@ -34,6 +34,7 @@ class NodeLease(Record, frozen=True, kw_only=True):
     kv_events: bool = False  # it follows `LaunchPlan.kv_events`
     engine_plugin: bool = False  # it follows `LaunchPlan.engine_plugin`
     kv_store: bool = False  # it follows `LaunchPlan.kv_store`
+    kv_slices: bool = False  # it follows `LaunchPlan.kv_slices`
     images: bool = False  # it follows `GroupSpec.image`
     models: bool = False  # it follows `WantedModels` and `ModelTask`, and pulls weights as it does images
 
@@ -304,6 +305,7 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     kv_events: bool = False  # the engine publishes KV events to the owner
     engine_plugin: bool = False  # all ranks load it, or they would disagree about a replay
     kv_store: KvStore | None = None  # all ranks use it, or none
+    kv_slices: bool = False  # all ranks cut slices, fill gaps in the store and let SGLang choose its page size
 
 
 class RankPart(Record, frozen=True, kw_only=True):
@@ -370,6 +372,7 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
     retry_at: str = ""  # when a failed group is tried again; "" if it is not
     kv_use: str = ""  # a `KvUse`; "": unknown, or the launch has no KV store
+    kv_store_tokens: int = 0  # how many fit into that store; 0: unknown
     standby: StandbyStatus | None = None
     start_seconds: dict[str, float] = msgspec.field(default_factory=dict)  # of each finished stage of the launch
     updated_at: str = ""
@@ -452,6 +455,9 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     plugin_problem: str = ""  # why capabilities are missing
     template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal
     kv_identity: str = ""  # launches with the same one share blocks in the pool's KV store; "": it uses none
+    kv_in_memory: bool = False  # that store is in its host's memory, so other hosts cannot read it
+    cuts_slices: bool = False  # its plugin ends a slice where the caches end; checked only where gateways need that
+    has_recurrent_state: bool = False  # it can continue a prefix only where it has kept the state
     silent_steps: int = 0  # decode steps between two frames of a stream, because of `--stream-interval`
     prefix_cache: bool = True  # False: the engine says that it keeps no prefix
     routes: list[str] = msgspec.field(default_factory=list)  # that gateways may relay, such as "POST /v1/score"

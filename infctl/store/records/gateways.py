@@ -60,6 +60,11 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     # The live contexts that are at home there or wait for room, as far as it knows those of all gateways
     context_tokens: int = 0
     waiting_for_turn: int = 0  # its own streams that wait for room there
+    # Of its pool: the seconds to prefill the first token, what each earlier token adds, and the KV store's speed
+    first_token_cost: float = 0.0
+    depth_cost: float = 0.0
+    load_tokens_per_s: float = 0.0
+    keeps_no_slices: bool = False  # so contexts go there whole
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):

@@ -22,12 +22,19 @@ class KvUse(StrEnum):
 
 
 class KvStore(msgspec.Struct, frozen=True, kw_only=True):
-    """`max_age`: how long an unused block is kept. `timeout`: how long one read may take before engines compute."""
+    """`max_age`: how long an unused block is kept. `timeout`: how long one read may take before engines compute.
+
+    `size_mib` is 0 for a store in memory, which each host sizes by itself. An older daemon then stores nothing.
+    """
 
     path: str
     size_mib: int = 51_200
     max_age: float = 86_400.0
     timeout: float = 1.0
+
+    @property
+    def is_in_memory(self) -> bool:
+        return not self.size_mib
 
     @property
     def size(self) -> int:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus
+from infctl.domain.engine.embedding import task_of
+from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, GroupStatus
 from infctl.view.describe.context import MAX_ROWS, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page
@@ -108,6 +109,7 @@ def describe(ctx: PageContext, name: str) -> Page:
                   f"context {context} tokens" if context else "")  # fmt: skip
     if endpoint:
         page.fact("Plugin", ", ".join(endpoint.capabilities) or "no capabilities", endpoint.plugin_problem)
+        _add_prefix_cache(ctx, page, endpoint)
     launch = generation.launch if generation else ""
     streams = ctx.live_streams(launch=launch) if launch else []
     page.fact("Streams", count(len(streams), "stream") + " on this launch")
@@ -222,6 +224,15 @@ def _format_restart_policy(spec: GroupSpec | None) -> str:
     restart = spec.restart
     return (f"next launch after {duration(restart.first_delay)} to {duration(restart.max_delay)}; "
             f"gives up after {restart.attempts} failures within {duration(restart.interval)}")  # fmt: skip
+
+
+def _add_prefix_cache(ctx: PageContext, page: Page, endpoint: EndpointRecord) -> None:
+    loads = (gateway.launches.get(endpoint.launch) for gateway in ctx.snapshot.gateways.values())
+    consequence = "moves are not prepared, so its streams pause for the whole prefill"
+    if not endpoint.prefix_cache and not task_of(endpoint.role):
+        page.fact("Prefix cache", "off", consequence)
+    elif any(load and load.keeps_no_slices for load in loads):
+        page.fact("Prefix cache", "keeps no slices", consequence)
 
 
 def _add_start_facts(page: Page, status: GroupStatus) -> None:

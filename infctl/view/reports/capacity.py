@@ -23,6 +23,7 @@ from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.drains import list_groups_by_node
+from infctl.view.state.kv_use import list_readers
 from infctl.view.state.labels import nodes_with
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.migration import migration_options
@@ -179,6 +180,7 @@ def _list_lost_streams(snapshot: Snapshot, running: list[StreamRecord], lost: fr
     stream_counts = Counter(stream.launch for stream in running)
     reported_tokens = {launch: sum(load.tokens for load in _loads_of(snapshot, launch)) for launch in stream_counts}
     groups = {endpoint.launch: endpoint.group for endpoint in snapshot.endpoints.values()}
+    loading = {launch: list_readers(snapshot, groups[launch]) for launch in stream_counts}
     for options in migration_options(snapshot, running, fault=True):
         record = options.stream
         tokens = record.prompt_tokens + max(
@@ -187,12 +189,13 @@ def _list_lost_streams(snapshot: Snapshot, running: list[StreamRecord], lost: fr
         bound = options.stays if not options.groups and record.contract == "none" else ""
         elsewhere = record.routing.elsewhere if record.routing else {}
         cached = {groups[launch]: count for launch, count in elsewhere.items() if launch in groups}
-        yield LostStream(record.stream, tokens, frozenset(options.groups) - lost, bound, cached)
+        yield LostStream(record.stream, tokens, frozenset(options.groups) - lost, bound, cached, loading[record.launch])
 
 
 def _list_survivors(snapshot: Snapshot, lost: frozenset[str]) -> Iterator[Survivor]:
     rates: dict[str, list[float]] = {}
     caches: dict[str, list[int]] = {}
+    pool_loads: dict[str, list[LaunchLoad]] = {}
     used_tokens: Counter[str] = Counter()
     for record in snapshot.streams.values():
         if record.state not in TERMINAL:
@@ -200,6 +203,7 @@ def _list_survivors(snapshot: Snapshot, lost: frozenset[str]) -> Iterator[Surviv
     for endpoint in snapshot.endpoints.values():
         for load in _loads_of(snapshot, endpoint.launch):
             used_tokens[endpoint.launch] += load.tokens
+            pool_loads.setdefault(endpoint.pool, []).append(load)
             if load.prefill_tokens_per_s:
                 rates.setdefault(endpoint.pool, []).append(load.prefill_tokens_per_s)
             if load.kv_tokens:
@@ -210,11 +214,17 @@ def _list_survivors(snapshot: Snapshot, lost: frozenset[str]) -> Iterator[Surviv
         loads = _loads_of(snapshot, endpoint.launch)
         rate = min((load.prefill_tokens_per_s for load in loads if load.prefill_tokens_per_s), default=None)
         cache = max((load.kv_tokens for load in loads), default=0) or min(caches.get(endpoint.pool, ()), default=0)
+        of_pool = pool_loads.get(endpoint.pool, [])
+        curve = max(of_pool, key=lambda load: load.depth_cost, default=LaunchLoad())
+        if curve.depth_cost:
+            rate = 1 / curve.first_token_cost
         yield Survivor(
             endpoint.group,
             places=max(0, endpoint.max_running - sum(load.streams + load.preparing for load in loads)),
             room=max(0, cache - used_tokens[endpoint.launch]) if cache else None,
             rate=rate or min(rates.get(endpoint.pool, ()), default=None),
+            depth_cost=curve.depth_cost,
+            load_rate=min((load.load_tokens_per_s for load in of_pool if load.load_tokens_per_s), default=0.0),
         )
 
 

@@ -17,7 +17,10 @@ from infctl.view.tones import Tone
 
 
 class KvFolderView(View, frozen=True, kw_only=True):
-    """The folder after the command. `corrupt` lists what `kv verify` found; `removed` counts by reason."""
+    """The folder after the command. `corrupt` lists what `kv verify` found; `removed` counts by reason.
+
+    `limit` is the bytes that it may have: its size limit, or less if its file system or the host's memory is short.
+    """
 
     blocks: int
     bytes: int
@@ -27,6 +30,7 @@ class KvFolderView(View, frozen=True, kw_only=True):
     corrupt: list[str]
     removed: dict[str, int]
     freed: int
+    limit: int
 
 
 class KvStoreStatusView(View, frozen=True, kw_only=True):
@@ -66,7 +70,12 @@ def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Pag
     contents = report.status.contents
     page = Page(f"pool/{pool}", "unreadable", Tone.BAD, status.problem or "", eventful=False)
     page.fact("Folder", status.folder)
-    page.fact("Limits", size(spec.size_mib * 2**20), f"unused for {duration(spec.max_age_seconds)}")
+    limit = spec.size_mib * 2**20 or (contents.limit if contents else 0)
+    page.fact(
+        "Limits",
+        size(limit) if limit else "sized when an engine has loaded",
+        f"unused for {duration(spec.max_age_seconds)}",
+    )
     if contents is None:
         page.step("Run this on a host of the pool, as root or the engines' user, with the path mounted.")
     else:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.kv_store import MANY_TOKENS, KvUse
 from infctl.view.humanize import some_of
+from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.snapshot import Snapshot
 
+KEPT_SHARE = 0.8  # of its limit, which a sweep of a full store leaves
 _WARNINGS = {
     KvUse.UNSUPPORTED: (
         "the KV layout of {groups} cannot be stored",
@@ -51,4 +54,45 @@ def judge_kv_use(snapshot: Snapshot, pool: str) -> PoolKvUse:
     for use, (warning, hint) in _WARNINGS.items():
         if use in groups_by_use:
             return PoolKvUse(reused, warning.format(groups=some_of(groups_by_use[use]), tokens=MANY_TOKENS), hint)
+    for endpoint in snapshot.endpoints.values():
+        if endpoint.pool == pool and (shortage := _describe_shortage(snapshot, endpoint)):
+            hint = "raise spec.kvStore.sizeMib, or make room in its file system"
+            if endpoint.kv_in_memory:
+                hint = (
+                    "free memory on that host, for example with a lower --hicache-ratio, and check the size of /dev/shm"
+                )
+            return PoolKvUse(reused, shortage, hint)
     return PoolKvUse(reused)
+
+
+def _list_sharers(snapshot: Snapshot, endpoint: EndpointRecord) -> list[EndpointRecord]:
+    """Return those that use the same folder. One that is not in memory is assumed to be the same on all hosts."""
+    return [
+        other
+        for other in snapshot.endpoints.values()
+        if other.pool == endpoint.pool and other.kv_identity and other.kv_in_memory == endpoint.kv_in_memory
+        if other.node == endpoint.node or not endpoint.kv_in_memory
+    ]
+
+
+def _describe_shortage(snapshot: Snapshot, endpoint: EndpointRecord) -> str:
+    status = snapshot.group_status.get(endpoint.group)
+    if status is None or not status.kv_store_tokens:
+        return ""
+    capacity = int(KEPT_SHARE * status.kv_store_tokens)
+    live = measure_contexts(snapshot, _list_sharers(snapshot, endpoint)).tokens
+    where = f" on node/{endpoint.node}" if endpoint.kv_in_memory else ""
+    return (
+        f"the store{where} keeps about {capacity:,} tokens, but live contexts have {live:,}" if live > capacity else ""
+    )
+
+
+def list_readers(snapshot: Snapshot, group: str) -> frozenset[str]:
+    """Return the groups that would find the contexts of this one in the store."""
+    endpoint = snapshot.endpoints[group]
+    status = snapshot.group_status.get(group)
+    is_broken = status is None or status.kv_use in (KvUse.UNSUPPORTED, KvUse.UNSHARED, KvUse.UNAVAILABLE)
+    if not endpoint.kv_identity or is_broken or _describe_shortage(snapshot, endpoint):
+        return frozenset()
+    sharers = _list_sharers(snapshot, endpoint)
+    return frozenset(other.group for other in sharers if other.kv_identity == endpoint.kv_identity)

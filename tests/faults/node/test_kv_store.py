@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import stat
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
+from infctl.domain.model import KV_MEMORY_PATH
 from infctl.store.codec import encode
 from infctl.store.records.cluster import PoolSpec
 from infctl.store.records.kv_store import MANY_TOKENS, KvStore, folder_of
@@ -163,6 +165,21 @@ async def test_members_use_store_from_plan(tmp_path):
         identity = (await cluster.ready("g")).kv_identity
         for daemon in cluster.daemons.values():
             assert identity and identity in " ".join(psutil.Process(daemon.part("g")[0].pid).cmdline())
+
+
+async def test_store_in_memory_outlives_engines_and_goes_with_the_server(tmp_path):
+    home = Home(tmp_path)
+    assert home.run("serve", "--engine", "sim", "--kv-in-memory", "--kv-store", "kv").returncode == 2
+    folder = folder_of(KV_MEMORY_PATH, "default", "demo")
+    with serving(home, "--engine", "sim", "--kv-in-memory"):
+        request = body(prompt_of("memory"), 4, model=home.model)
+        await until(lambda: "sized when" not in home.run("kv", "status").stdout, 60, "it is sized", every=0.2)
+        await watch(home.url, request)
+        await until(lambda: len(list(folder.rglob("blocks/**/*.kv"))) >= PAGES, 60, "the prompt is stored")
+        assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+        psutil.Process(home.groups()["demo-0"]["pid"]).kill()
+        assert (await watch(home.url, request)).cached == STORED
+    assert not folder.exists()
 
 
 @pytest.mark.long

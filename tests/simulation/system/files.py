@@ -48,13 +48,18 @@ def _flock(file, operation: int) -> None:
         kernel.current.process.resources[file] = file.close
 
 
-def _redirect(function):
-    def call(path=".", *arguments, **options):
-        if not isinstance(path, int) and (name := os.fsdecode(path)).startswith(_PRIVATE):
-            path = os.fsencode(_root + name) if isinstance(path, bytes) else _root + name
-        return function(path, *arguments, **options)
+def _locate(path):
+    if not isinstance(path, int) and (name := os.fsdecode(path)).startswith(_PRIVATE):
+        return os.fsencode(_root + name) if isinstance(path, bytes) else _root + name
+    return path
 
-    return call
+
+def _redirect(function):
+    return lambda path=".", *arguments, **options: function(_locate(path), *arguments, **options)
+
+
+def _redirect_both(function):
+    return lambda source, target, **options: function(_locate(source), _locate(target), **options)
 
 
 def _describe(process: Process) -> None:
@@ -83,6 +88,8 @@ def _describe(process: Process) -> None:
 
 REPLACEMENTS = {
     **{function: _redirect(function) for function in (io.open, os.open, os.stat, os.listdir, os.scandir, os.unlink)},
+    **{function: _redirect(function) for function in (os.lstat, os.mkdir, os.rmdir, os.utime)},
+    **{function: _redirect_both(function) for function in (os.rename, os.replace)},
     os.close: _close,
     os.fsync: lambda fd: None,
     fcntl.flock: _flock,

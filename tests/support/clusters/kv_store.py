@@ -13,8 +13,8 @@ import aiohttp
 
 from infctl.store.records.cluster import Secret
 from infctl.store.records.kv_store import folder_of
-from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from infctl_engine.kv_blocks import NO_PARENT
+from infctl_engine.kv_setup import PAGE_TOKENS
 from infctl_engine.kv_sweep import Order, sweep
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster
@@ -50,13 +50,15 @@ async def published(cluster: Cluster, path: Path, group: str, prompt: list[int])
     return seen, chain
 
 
-async def to_engine(cluster: Cluster, group: str, route: str, request: object = None) -> aiohttp.ClientResponse:
+async def to_engine(
+    cluster: Cluster, group: str, route: str, request: object = None, method: str = "POST"
+) -> aiohttp.ClientResponse:
     endpoint = await cluster.endpoint(group)
     secret = await cluster.read_record(cluster.keys.secret(group), Secret)
     assert endpoint is not None and isinstance(secret, Secret)
     key = secret.admin_key if route == "/flush_cache" else secret.api_key
     async with aiohttp.ClientSession(headers={"authorization": f"Bearer {key}"}) as http:
-        response = await http.post(endpoint.url + route, json=request)
+        response = await http.request(method, endpoint.url + route, json=request)
         await response.read()
         return response
 

@@ -27,7 +27,7 @@ from infctl.client.local.plan import GATEWAY, MODEL, NODE, Engine, Layout, profi
 from infctl.store.codec import decode
 from infctl.store.records.cluster import EndpointRecord, Secret, StreamRecord
 from infctl.store.records.gateways import GatewayRecord
-from infctl_daemon.engine.kv_store import PAGE_TOKENS
+from infctl_engine.kv_setup import PAGE_TOKENS
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.drills import Dev
 from tests.support.clusters.kv_store import PAGES, STORED, pool_with_store, prompt_of

@@ -13,6 +13,7 @@ import threading
 import time
 import zlib
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -23,7 +24,8 @@ from infctl.store.records.cluster import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.engine import kv_store
-from infctl_engine import kv_blocks, kv_tier
+from infctl_engine import host_memory, kv_blocks, kv_tier
+from infctl_engine.cost_curve import CostCurve
 from infctl_engine.kv_sweep import Order, sweep
 from infctl_engine.kv_tier import Settings, Tier
 
@@ -43,7 +45,9 @@ def folder(tmp_path, monkeypatch):
 
 
 def rank(folder, launch="a-aaaaaaaa", *, identity=IDENTITY, size=2**20, timeout=60.0, rate=0.0):
-    return Tier(Settings(str(folder), identity, launch, size, timeout), lambda: rate)
+    prefill_cost = CostCurve()
+    prefill_cost.add(rate, depth=0, seconds=1)
+    return Tier(Settings(str(folder), identity, launch, size, timeout), prefill_cost)
 
 
 def kv_of(key):
@@ -215,6 +219,62 @@ def test_loading_stops_where_computing_is_faster(folder, monkeypatch, rate, load
     monkeypatch.setattr(kv_tier, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
     assert tier.load(KEYS, SIZE, TOKENS, lambda *_: clock.append(clock.pop() + 20)) == loaded
     assert any(tier.present(KEYS)) == (loaded == 4)
+
+
+@pytest.mark.parametrize(("seconds", "last_loaded"), [([0.6, 0.6], 0), ([0.0, 0.0, 0.9, 0.0], 4)])
+def test_the_speed_of_loading_is_judged_over_several_batches(folder, monkeypatch, seconds, last_loaded):
+    """A batch takes 0.4 s to compute. Small losses add up, and one hiccup does not end the reads."""
+    save(rank(folder))
+    tier = rank(folder, rate=4 * TOKENS / 0.4, timeout=1.0)
+    clock = [0.0]
+    monkeypatch.setattr(kv_tier, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
+    monkeypatch.setattr(CostCurve, "guess_slowdown", lambda *_: 1.0)
+    for batch in seconds:
+        tier.load(KEYS, SIZE, TOKENS, lambda *_, batch=batch: clock.append(clock.pop() + batch / 4))
+    assert load(tier) == last_loaded
+
+
+def test_ranks_share_the_room(folder):
+    settings = Settings(str(folder), IDENTITY, "a-aaaaaaaa", 4 * FILE, 60.0)
+    assert save(Tier(settings, CostCurve(), writers=2)) == 2
+
+
+def test_store_in_memory_is_sized_once_and_yields_to_the_host(folder, monkeypatch):
+    def set_available(blocks):
+        monkeypatch.setattr(host_memory, "available_bytes", lambda: blocks * FILE)
+
+    def disk_usage(_):
+        return SimpleNamespace(total=2**40, used=len(list(folder.rglob("blocks/**/*.kv"))) * FILE, free=2**40)
+
+    monkeypatch.setattr(kv_blocks, "SHARED_MEMORY", folder.parent)
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    tier = rank(folder, size=0)
+    set_available(6)
+    assert save(tier) == 0
+    assert sweep(Order(str(folder), size=2**30, clean=True))["limit"] == 3 * FILE
+    set_available(100)  # an engine has crashed, and will need that memory again
+    assert save(tier) == 3
+    assert sweep(Order(str(folder), clean=True))["limit"] == 3 * FILE
+    set_available(0)
+    assert sweep(Order(str(folder), clean=True, fresh=60))["blocks"] == 0
+    assert save(tier) == 0
+
+
+def test_removal_leaves_what_infctl_did_not_write(folder):
+    save(rank(folder))
+    (folder / "notes").touch()
+    sweep(Order(str(folder), clean=True, drop=["*"], remove=True))
+    assert [path.name for path in folder.iterdir()] == ["notes"]
+    (folder / "notes").unlink()
+    sweep(Order(str(folder), clean=True, drop=["*"], remove=True))
+    assert not folder.exists()
+
+
+def test_a_group_with_an_older_host_gets_its_arguments():
+    settings = Settings("/kv", IDENTITY, "a-1", 1, 1.0)
+    new, old = (kv_store.arguments(SPEC, settings, has_older_host=is_old) for is_old in (False, True))
+    assert (new[-2:], old[-2:]) == (("--hybrid-cache-checkpoints-level", "3"), ("--page-size", "64"))
+    assert '"infctl_fills_gaps": false' in old[-3]
 
 
 @pytest.mark.parametrize("fault", [shutil.rmtree, lambda folder: folder.chmod(0o750)])

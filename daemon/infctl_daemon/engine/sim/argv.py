@@ -64,6 +64,7 @@ class Options:
     dtype: str = "auto"
     kv_cache_dtype: str = "auto"
     hierarchical_cache: bool = False
+    keeps_no_prefix: bool = False
     hicache_ratio: float = 2.0
     hicache_size: int = 0
     hicache_storage_backend: str | None = None
@@ -213,6 +214,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--hicache-size", type=int, default=0, help="GB for each GPU; overrides --hicache-ratio")
     engine.add_argument("--hicache-storage-backend", help="only reported")
     engine.add_argument("--hicache-storage-backend-extra-config", help="JSON; only infctl's own backend is simulated")
+    engine.add_argument("--hybrid-cache-checkpoints-level", help="ignored, as by a model without recurrent state")
     engine.add_argument("--kv-events-config", help="JSON; replay_endpoint is ignored")
     engine.add_argument("--enable-metrics", action="store_true", help="only a count of requests")
     engine.add_argument("--enable-lora", action="store_true")
@@ -231,6 +233,7 @@ def _parser() -> argparse.ArgumentParser:
     sim.add_argument(
         "--sim-prefill-depth-factor", type=float, default=1.0, help=f"cost of token {_DEEP_TOKEN:,} over the first's"
     )
+    sim.add_argument("--sim-keep-no-prefix", action="store_true", help="although it reports a prefix cache")
     sim.add_argument("--sim-kv-bytes-per-token", type=int, default=_TOKEN_BYTES, help="on all GPUs together")
     sim.add_argument("--sim-host-read-rate", type=float, default=_PCIE_RATE, help="bytes a second to each GPU")
     sim.add_argument("--sim-store-read-rate", type=float, default=math.inf, help="bytes a second from the KV store")
@@ -355,6 +358,7 @@ def parse(argv: Sequence[str]) -> Options:
         dtype=args.dtype,
         kv_cache_dtype=args.kv_cache_dtype,
         hierarchical_cache=args.enable_hierarchical_cache,
+        keeps_no_prefix=args.sim_keep_no_prefix,
         hicache_ratio=args.hicache_ratio,
         hicache_size=args.hicache_size,
         hicache_storage_backend=args.hicache_storage_backend,

@@ -18,6 +18,7 @@ from infctl_daemon.gateway.errors import invalid
 
 # The engine detects the format from the bytes; the type only has to name the right kind of media.
 MEDIA_FIELDS = {"image_data": "image/jpeg", "video_data": "video/mp4", "audio_data": "audio/wav"}
+NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not mean equal KV
 MAX_URL = 8192  # common web servers take no longer one
 
 AllowedHosts = Sequence[str] | None  # the entries of `mediaUrlHosts`; None: every host and no file

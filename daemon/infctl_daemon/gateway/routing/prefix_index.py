@@ -5,11 +5,12 @@ An attention rank counts as a replica. Entries belong to a launch, and so to one
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from infctl.domain.model import Endpoint
-from infctl.domain.request.prefill import PrefillRate
+from infctl.domain.request.prefill import MIN_SAMPLE_TOKENS, PrefillRate
 from infctl.domain.routing.conversation_table import Place
 from infctl.domain.routing.policies.cache_aware import ASSUMED_RATE
 from infctl.domain.routing.prefix import BLOCK
@@ -17,8 +18,12 @@ from infctl.domain.routing.prefix_cache import PrefixCache
 from infctl.domain.routing.prefix_holds import PrefixHolds
 from infctl.domain.routing.slots import has_prefill_backlog, is_short_of_kv
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
+from infctl_engine.cost_curve import CostCurve
 
 LOAD_TTL_SECONDS = 3.0  # a launch is polled only while we have streams on it
+SAME_TOKENS = 0.1  # canaries, and pages that the index has rounded, make a small difference
+MAX_MISSED_SLICES = 4  # two contexts have given up; one may have met evictions
+RETRY_SLICES_SECONDS = 60.0  # the cache may only have been full, and a try wastes three rounds
 
 
 @dataclass(eq=False, slots=True)
@@ -30,6 +35,14 @@ class Prefill:
     cached: int
     uncached: int
     shared: int = 0
+
+
+@dataclass(eq=False, slots=True)
+class PoolCosts:
+    """What a pool's engines need to compute a context, and the tokens a second that they load; 0: not measured."""
+
+    curve: CostCurve = field(default_factory=CostCurve)
+    load_rate: float = 0.0
 
 
 @dataclass(eq=False, slots=True)
@@ -57,6 +70,12 @@ class Replica:
     cache_tokens: int = 0
     rate: float | None = None
     pool_rates: dict[str, float] = field(default_factory=dict)  # the latest of any replica, by pool
+    costs: PoolCosts = field(default_factory=PoolCosts)
+    missed_slices: int = 0  # in a row, that did not find the slice before them
+    missed_at: float = 0.0
+    _prefilled_tokens: int = 0  # of our requests, since the counters were `_sampled_counters`
+    _prefilled_depths: float = 0.0
+    _sampled_counters: tuple[float, float] | None = None
     _prefills: set[Prefill] = field(default_factory=set)
     _prefill_rate: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
@@ -76,6 +95,45 @@ class Replica:
     def expected_rate(self) -> float:
         """An idle engine is not polled, so it may have no rate of its own."""
         return self.rate or self.pool_rates.get(self.endpoint.pool, ASSUMED_RATE)
+
+    @property
+    def keeps_no_slices(self) -> bool:
+        return self.missed_slices >= MAX_MISSED_SLICES
+
+    def is_worth_slicing(self, now: float) -> bool:
+        return not self.keeps_no_slices or now - self.missed_at >= RETRY_SLICES_SECONDS
+
+    def note_slice(self, now: float, *, has_missed: bool) -> None:
+        self.missed_slices = self.missed_slices + 1 if has_missed else 0
+        self.missed_at = now
+
+    def rate_at(self, depth: float, seen_rate: float = 0.0) -> float:
+        """Return the prefill rate after so many tokens; 0 if it is not known.
+
+        A `seen_rate` includes the request's way. The engine's needs 1,024 tokens, and its first may include a compile.
+        """
+        curve = self.costs.curve
+        if curve.slope:
+            return 1 / curve.seconds_per_token(depth)
+        return max(seen_rate, self.rate or 0.0) / max(1.0, curve.guess_slowdown(depth))
+
+    def note_prefilled(self, start: int, end: int) -> None:
+        """The engine counts its tokens and seconds, but not their depth."""
+        self._prefilled_tokens += end - start
+        self._prefilled_depths += (end - start) * (start + end) / 2
+
+    def _sample_cost(self, tokens: float, seconds: float) -> None:
+        """Use the engine's counters if they have grown by our own prompts alone."""
+        if self._sampled_counters is not None:
+            if self._prefilled_tokens < MIN_SAMPLE_TOKENS:
+                return
+            tokens_before, seconds_before = self._sampled_counters
+            if math.isclose(tokens - tokens_before, self._prefilled_tokens, rel_tol=SAME_TOKENS):
+                depth = self._prefilled_depths / self._prefilled_tokens
+                self.costs.curve.add(tokens - tokens_before, depth, seconds - seconds_before)
+        self._sampled_counters = tokens, seconds
+        self._prefilled_tokens = 0
+        self._prefilled_depths = 0.0
 
     @property
     def has_enough_to_slice(self) -> bool:
@@ -131,9 +189,9 @@ class Replica:
         return self.pending
 
     def observe(self, load: EngineLoad, now: float) -> None:
-        self._prefill_rate = self._prefill_rate.after_poll(
-            load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6
-        )
+        counters = load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6
+        self._prefill_rate = self._prefill_rate.after_poll(*counters)
+        self._sample_cost(*counters)
         self.rate = self._prefill_rate.rate
         if self.rate:
             self.pool_rates[self.endpoint.pool] = self.rate
@@ -155,6 +213,7 @@ class PrefixIndex(dict[str, list[Replica]]):
         super().__init__()
         self.followed: set[str] = set()
         self._pool_rates: dict[str, float] = {}
+        self._pool_costs: dict[str, PoolCosts] = {}
 
     def observe(self, launch: str, loads: Iterable[EngineLoad], now: float) -> None:
         """Take the prefill rates, queues and cache sizes from a launch's `/v1/loads`."""
@@ -170,6 +229,7 @@ class PrefixIndex(dict[str, list[Replica]]):
         for replica in self[launch]:
             replica.salt = salt
             replica.pool_rates = self._pool_rates
+            replica.costs = self._pool_costs.setdefault(endpoint.pool, PoolCosts())
             replica.cache_tokens = cache_tokens
             replica.kv_tokens = kv_tokens or replica.kv_tokens
 

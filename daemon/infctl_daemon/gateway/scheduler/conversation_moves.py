@@ -173,7 +173,7 @@ class ConversationMoves(StreamObserver):
         return health.is_available(now) and not is_avoided and launch not in self.table.speeds.stragglers()
 
     def _list_targets(self, source: Replica) -> list[Endpoint]:
-        """Other weights will do, since the next step is a new request. A pool with a KV store needs no copies."""
+        """Other weights will do, since the next step is a new request."""
         origin = source.endpoint
         return [
             endpoint
@@ -182,7 +182,7 @@ class ConversationMoves(StreamObserver):
             if endpoint.role is Role.UNIFIED and not endpoint.standby
             if self.conversations.is_ready_or_stalled(endpoint.launch)
             if endpoint.adapters >= origin.adapters and endpoint.launch not in self._failed_at
-            if (record := self.table.record(endpoint.launch)) and record.prefix_cache and not record.kv_identity
+            if (record := self.table.record(endpoint.launch)) and record.prefix_cache
         ]
 
     def _describe(self, endpoints: list[Endpoint], conversation: Conversation) -> list[Cache]:

@@ -183,10 +183,8 @@ class Dispatcher(StreamObserver):
 
     def _can_slice(self, stream: Stream, route: Route) -> bool:
         """The prefill queue gives up a target that drains, and there may be no other."""
-        launch = route.decoder.launch
-        record = self.table.record(launch)
-        is_draining = self.table.candidates().states.get(launch) is EndpointState.DRAINING
-        return not is_draining and record is not None and choose_caching(stream, route, record) is Caching.SLICES
+        is_draining = self.table.candidates().states.get(route.decoder.launch) is EndpointState.DRAINING
+        return not is_draining and choose_caching(self.table, stream, route) is Caching.SLICES
 
     def _explain(self, stream: Stream, effect: ev.Dispatch, no_route: NoRoute) -> ev.NoWorker:
         model = stream.job.request.model

@@ -17,14 +17,24 @@ from infctl.domain.request.events import Break
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.replay_budget import fits, urgency
-from infctl.domain.routing.slices import MIN_SLICE_TOKENS, Caching, Round, Source, Step, decide, request_seconds
+from infctl.domain.routing.slices import (
+    MIN_SLICE_TOKENS,
+    RECOVERY_ROUND_SECONDS,
+    Caching,
+    Context,
+    Round,
+    Source,
+    Step,
+    decide,
+    request_seconds,
+)
 from infctl.domain.routing.slots import count_slots
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
-from infctl_daemon.gateway.scheduler.preparation import Move, Preparation, choose_caching
+from infctl_daemon.gateway.scheduler.preparation import Move, Preparation, choose_caching, has_only_ids
 from infctl_daemon.gateway.scheduler.slice_request import Slice, SliceFailure, SliceSender
 from infctl_daemon.gateway.scheduler.slots import REPORT_SECONDS
 from infctl_daemon.gateway.streams.attempt import Attempt
@@ -34,6 +44,8 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 # Then a stream without a worker queues in the engine, or new requests might take the memory that frees up for ever.
 MEMORY_WAIT_SECONDS = 30.0
+LOAD_RATIO = 10  # a round that has loaded so many tokens for each computed one shows the speed of the KV store
+MIN_SAMPLE_SECONDS = 0.2  # of a round; a shorter one is mostly the wait for a decode step
 SLICE_TIMEOUT_SECONDS = 60.0  # after its round is overdue; it may queue behind long prompts, or wait for KV memory
 
 
@@ -45,7 +57,10 @@ class _Round:
     seconds: float = 0.0
     tokens: int = 0
     computed: int = 0  # by its slices, as the engine reports
+    depths: float = 0.0  # the sum of those tokens' depths
+    loaded: int = 0  # from the KV store
     has_switch: bool = False
+    has_attempts: bool = False
     slices: dict[Preparation, Slice] = field(default_factory=dict)
     attempts: set[LiveAttempt | None] = field(default_factory=set)
     first_blocks: set[int] = field(default_factory=set)
@@ -53,7 +68,10 @@ class _Round:
 
 @dataclass(eq=False)
 class _Target:
-    """One scheduler of `launch`. `rate` and `round_seconds` are those of its last round with a slice."""
+    """One scheduler of `launch`. `rate` and `round_seconds` are those of its last round with a slice.
+
+    `slowdown`: how much longer that took than its pool's cost curve says, for example on older GPUs.
+    """
 
     launch: str
     replica: Replica
@@ -62,6 +80,7 @@ class _Target:
     round: _Round = field(default_factory=_Round)
     decode_step: Slice | None = None
     rate: float = 0.0
+    slowdown: float = 1.0
     round_seconds: float = 0.0
     awaits_queue: bool = False  # our share of the engine's queue is full
 
@@ -95,9 +114,11 @@ class PrefillQueue(StreamObserver):
         choice = prompt.choice(worker)
         replica = self.table.prefixes[worker.launch][choice.replica or 0]
         blocks, space = prompt.hold_on(replica)
+        caching = choose_caching(self.table, stream, route, is_copy=move.switch is None)
+        is_cut = caching is Caching.SLICES and record.cuts_slices and has_only_ids(stream)
         preparation = Preparation(
             stream=stream, move=move, route=route, choice=choice, replica=replica, blocks=blocks, space=space,
-            caching=choose_caching(stream, route, record, is_copy=move.switch is None), on_close=self._remove,
+            caching=caching, on_close=self._remove, is_cut=is_cut, has_recurrent_state=record.has_recurrent_state,
         )  # fmt: skip
         if replica not in self._targets:
             self._targets[replica] = _Target(worker.launch, replica, self.context.now())
@@ -224,16 +245,21 @@ class PrefillQueue(StreamObserver):
         seconds = now - ended.began_at
         target.round = _Round(began_at=now)
         self._tokens_in_flight[target.replica.endpoint.model] -= ended.tokens
-        if ended.computed >= MIN_SLICE_TOKENS and seconds:
+        if ended.loaded > LOAD_RATIO * ended.computed and seconds:
+            target.replica.costs.load_rate = ended.loaded / seconds
+        elif ended.computed >= MIN_SLICE_TOKENS and seconds:
             target.rate = ended.computed / seconds
+            if seconds >= MIN_SAMPLE_SECONDS and not (ended.has_attempts or ended.loaded):
+                _add_sample(target, ended.computed, ended.depths / ended.computed, seconds)
             target.round_seconds = seconds
         if self.table.recovery_tokens(target.replica.endpoint.model):
             for other in self._targets.values():
                 self._wake(other)
         following = next(iter(target.waiting), None)
-        if following is None or ended.computed or self.is_target_gone(following):
+        if following is None or self.is_target_gone(following):
             return
-        if self._must_await_decode(target, following):  # no slice has done it
+        has_slice_awaited_decode = ended.computed and not following.has_recurrent_state
+        if not has_slice_awaited_decode and self._must_await_decode(target, following):
             target.decode_step = self.sender.await_decode_step(following, lambda _: self._end_decode_step(target))
             self.table.add_foreign(target.launch, 1)
 
@@ -312,8 +338,7 @@ class PrefillQueue(StreamObserver):
         decoder = preparation.route.decoder
         now = self.context.now()
         context = preparation.to_context(now)
-        # Ours includes the request's way. The engine's needs 1,024 tokens, and its first may include a compile.
-        rate = max(target.rate, target.replica.rate or 0.0)
+        rate = _estimate_rate(target, context)
         so_far = Round(rate, current.seconds, target.replica.backlog, self._count_gateways(target), current.has_switch)
         step, end = decide(context, so_far)
         if step in (Step.SKIP, Step.END_ROUND):
@@ -321,6 +346,12 @@ class PrefillQueue(StreamObserver):
         if step is Step.SWITCH and preparation.is_copy:
             self._end_copy(preparation, is_cached=preparation.caching is not Caching.NONE)
             return step
+        load_seconds = 0.0
+        load_rate = target.replica.costs.load_rate
+        if step is Step.SLICE and preparation.is_cut and load_rate and not preparation.confirmed:
+            # The store has probably got it. Without room to compute, several contexts can load in one round.
+            end = min(end, context.cached + MIN_SLICE_TOKENS)
+            load_seconds = (context.tokens - end) / load_rate
         new_tokens = end - context.cached
         budget = 0 if context.source is Source.NONE else self.table.recovery_tokens(decoder.model)
         is_in_budget = fits(new_tokens, self._tokens_in_flight[decoder.model], budget)
@@ -330,13 +361,13 @@ class PrefillQueue(StreamObserver):
 
         if not current.seconds:
             current.began_at = now
-        current.seconds += request_seconds(end, context.cached, rate)
+        current.seconds += load_seconds + request_seconds(end, context.cached, rate)
         current.tokens += new_tokens
         self._tokens_in_flight[decoder.model] += new_tokens
         if step is Step.SWITCH:
             self._switch(current, preparation)
         else:
-            self._send_slice(target, preparation, end)
+            self._send_slice(target, preparation, end, new_tokens)
         return step
 
     def _is_engine_queue_full(self, target: _Target, preparation: Preparation) -> bool:
@@ -358,6 +389,7 @@ class PrefillQueue(StreamObserver):
         self.switching.pop(stream, None)
         if stream.attempt is not None and stream.attempt.silent:
             current.attempts.add(stream.attempt)
+            current.has_attempts = True
             current.has_switch |= source.is_alive
 
     def _end_copy(self, preparation: Preparation, *, is_cached: bool) -> None:
@@ -365,10 +397,16 @@ class PrefillQueue(StreamObserver):
         self.on_copy_ended(preparation, is_cached)
 
     # slices
-    def _send_slice(self, target: _Target, preparation: Preparation, end: int) -> None:
+    def _send_slice(self, target: _Target, preparation: Preparation, end: int, new_tokens: int) -> None:
+        max_prefill = 0
+        if preparation.is_cut:
+            end = preparation.tokens
+            max_prefill = max(new_tokens, MIN_SLICE_TOKENS)
         on_end = partial(self._on_slice_end, target, preparation, was_whole=end == preparation.tokens)
-        awaits_decode = self._must_await_decode(target, preparation)
-        target.round.slices[preparation] = self.sender.send(preparation, end, on_end, awaits_decode=awaits_decode)
+        # After a second token, the only recurrent state that some engines keep lies behind a token that is not ours.
+        awaits_decode = self._must_await_decode(target, preparation) and not preparation.has_recurrent_state
+        request = self.sender.send(preparation, end, on_end, awaits_decode=awaits_decode, max_prefill=max_prefill)
+        target.round.slices[preparation] = request
         self.table.add_foreign(target.launch, 1)
         if (block := _find_first_block(preparation)) is not None:
             target.round.first_blocks.add(block)
@@ -376,8 +414,13 @@ class PrefillQueue(StreamObserver):
     def _on_slice_end(self, target: _Target, preparation: Preparation, request: Slice, *, was_whole: bool) -> None:
         self._close_slice(target, preparation)
         if request.failure is None:
-            target.round.computed += request.end - request.found_cached
-            preparation.record_slice(request.end, request.found_cached, self.context.now(), was_whole=was_whole)
+            computed = request.end - request.found_cached
+            target.round.computed += computed
+            target.round.depths += computed * (request.found_cached + request.end) / 2
+            target.round.loaded += request.loaded
+            now = self.context.now()
+            was_whole = was_whole and not request.was_cut
+            preparation.record_slice(request.end, request.found_cached, request.loaded, now, was_whole=was_whole)
             if not (preparation.stream.tokens or preparation.move.source.is_alive):
                 job = preparation.stream.job
                 job.record_cached(request.found_cached, request.cached_details)
@@ -401,6 +444,19 @@ class PrefillQueue(StreamObserver):
         self.table.add_foreign(target.launch, -1)
         self.on_freed()  # first, so that new requests get in before the next round
         self._wake(target)
+
+
+def _add_sample(target: _Target, tokens: int, depth: float, seconds: float) -> None:
+    curve = target.replica.costs.curve
+    curve.add(tokens, depth, seconds)
+    target.slowdown = max(1.0, seconds / tokens / curve.seconds_per_token(depth)) if curve.slope else 1.0
+
+
+def _estimate_rate(target: _Target, context: Context) -> float:
+    """Return the prefill rate in the middle of the context's next slice; 0 if it is not known."""
+    first_rate = target.replica.rate_at(context.cached, target.rate)
+    longest_slice = min(context.tokens - context.cached, RECOVERY_ROUND_SECONDS * first_rate)
+    return target.replica.rate_at(context.cached + longest_slice / 2, target.rate) / target.slowdown
 
 
 def _order_of(preparation: Preparation) -> tuple[int, ...]:

@@ -18,7 +18,7 @@ from infctl.domain.routing.slices import RECOVERY_ROUND_SECONDS, is_short_reques
 from infctl.domain.routing.slots import RESERVED_OUTPUT_TOKENS
 from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
-from infctl_daemon.gateway.request.media import MEDIA_FIELDS
+from infctl_daemon.gateway.request.media import NOT_IN_IDS
 from infctl_daemon.gateway.routing.prefix_index import Prefill, Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.conversations import Conversations, find_namespace
@@ -28,7 +28,6 @@ MAX_RECENT_PROMPTS = 32  # prompts among which a prefix's popularity is counted
 MAX_OTHER_LAUNCHES = 4  # other launches whose prefixes a stream's record names
 MIN_EXPECTED_OUTPUT = 256  # tokens; a mean of finished streams misses the long ones that still run
 _DECODE = Role.DECODE
-_NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not mean equal KV
 
 RecentPrompts = deque[list[int]]
 
@@ -60,7 +59,9 @@ class Booking:
     reserved: int
 
     def first_token(self) -> None:
-        self.replica.end_prefill(self.prefill)
+        prefill = self.prefill
+        if self.replica.end_prefill(prefill):
+            self.replica.note_prefilled(prefill.cached, prefill.cached + prefill.uncached)
 
     def end(self, stream: Stream, now: float, *, has_output: bool) -> None:
         """Add the output, which the next turn of a chat repeats; or withdraw a prompt that was never computed."""
@@ -98,7 +99,7 @@ class PrefixLookup:
         self._now = stream.context.now()
         self._session = stream.caller.options.session
         self._is_moving = bool(stream.tokens or stream.placement.launch)
-        self.only_ids = not any(map(job.request.extra.get, _NOT_IN_IDS))
+        self.only_ids = not any(map(job.request.extra.get, NOT_IN_IDS))
         is_hashable = bool(job.request.images) or self.only_ids
         self._is_indexed = self.tokens >= WORTHWHILE and is_hashable
         self._matched = 0  # blocks on the last replica; most have the same, such as a system prompt

@@ -11,10 +11,11 @@ from infctl.domain.request import events as ev
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.slices import Caching, Context, Source
-from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.preparation import PreparationRecord
 from infctl.store.records.routing_choice import RoutingChoice
+from infctl_daemon.gateway.request.media import NOT_IN_IDS
 from infctl_daemon.gateway.routing.prefix_index import Replica
+from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.stream import Stream
 
 MAX_CACHE_MISSES = 2  # in a row; one may be an eviction, but two show that the target keeps no prefix
@@ -45,7 +46,8 @@ class Move:
 class Preparation:
     """`replica` is the cache that computes the context, which has these `blocks` in the namespace `space`.
 
-    `backlog` is its share of that replica's backlog, and `uncached` what that was computed from.
+    `backlog` is its share of that replica's backlog, and `uncached` what that was computed from. If it `is_cut`, each
+    slice has the whole context, and the engine ends it soon after what it has found in its caches and the KV store.
     """
 
     stream: Stream
@@ -57,6 +59,8 @@ class Preparation:
     space: int
     caching: Caching
     on_close: Callable[[Preparation], None]
+    is_cut: bool = False
+    has_recurrent_state: bool = False
     backlog: int = 0
     uncached: int = 0
     confirmed: int = 0
@@ -107,7 +111,7 @@ class Preparation:
             source=self.move.source,
             caching=self.caching,
             tokens=self.tokens,
-            cached=self.cached,
+            cached=self.confirmed if self.has_recurrent_state else self.cached,  # the index knows nothing of states
             confirmed=0 if self.is_copy and not self._catch_ups else self.confirmed,  # no switch prefills its tail
             catch_ups=self._catch_ups,
             seconds_left=self._estimate_seconds_left(now),
@@ -123,13 +127,15 @@ class Preparation:
         tokens_left = stream.job.sampling.max_new - stream.state.committed  # `state` also updates `last_token_at`
         return tokens_left * decode_seconds / (stream.attempt.received - 1) + now - stream.last_token_at
 
-    def record_slice(self, end: int, found_cached: int, now: float, *, was_whole: bool) -> None:
-        """Record that the target has computed the first `end` tokens, of which it `found_cached` so many."""
+    def record_slice(self, end: int, found_cached: int, loaded: int, now: float, *, was_whole: bool) -> None:
+        """Record that the target has the first `end` tokens. It `found_cached` so many, of which it `loaded` some."""
         has_missed = found_cached < self.confirmed / 2
+        if self.confirmed:
+            self.replica.note_slice(now, has_missed=has_missed)
         self._cache_misses = self._cache_misses + 1 if has_missed else 0
         self._catch_ups += was_whole
         self.confirmed = end
-        self.computed = min(end, self.computed + end - found_cached)
+        self.computed = min(end, self.computed + loaded + end - found_cached)
         if self._cache_misses >= MAX_CACHE_MISSES:
             self.give_up_caching()
         else:
@@ -151,16 +157,25 @@ class Preparation:
         )
 
 
-def choose_caching(stream: Stream, route: Route, record: EndpointRecord, *, is_copy: bool = False) -> Caching:
-    """Return how the context can reach the cache of the worker that computes it, which has this `record`."""
+def has_only_ids(stream: Stream) -> bool:
+    """An engine cannot cut a slice that has media, because that might split an image."""
     request = stream.job.request
+    return not request.images and not any(map(request.extra.get, NOT_IN_IDS))
+
+
+def choose_caching(table: RoutingTable, stream: Stream, route: Route, *, is_copy: bool = False) -> Caching:
+    """Return how the context can reach the cache of the worker that computes it."""
+    request = stream.job.request
+    launch = (route.prefill or route.decoder).launch
+    record = table.record(launch)
+    if record is None or not all(replica.is_worth_slicing(stream.context.now()) for replica in table.prefixes[launch]):
+        return Caching.NONE
     if not record.prefix_cache or not (is_copy or stream.state.replayable) or stream.job.sampling.task:
         return Caching.NONE
     # SGLang computes a prompt again for its logprobs. One that may hang workers must be an attempt, to be judged (R6).
     if not stream.tokens and (stream.job.wants_prompt_logprobs or stream.moved_as_suspect):
         return Caching.NONE
     # A prefill worker caches only what it transfers, so each slice would transfer the whole prefix again.
-    # A KV store loads a context while the engine decodes, and slices would only slow that down.
-    if route.prefill or record.kv_identity or any(not image.position for image in request.images):
+    if route.prefill or any(not image.position for image in request.images):
         return Caching.WHOLE
     return Caching.SLICES

@@ -10,10 +10,11 @@ from functools import partial
 from msgspec import structs
 
 from infctl.domain.ids import FIRST, Epoch
-from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Variant
+from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Role, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
 from infctl.domain.routing.candidates import Candidates
+from infctl.domain.routing.conversations import is_costly
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import estimate_costs
@@ -307,6 +308,11 @@ class Router:
             if isinstance(route, Route) and route.checked:
                 requirements = replace(requirements, exclude_launches=launches)
                 break
+        if is_searching and (others := self._list_unable_to_load(stream)):
+            on_its_host = replace(requirements, exclude_launches=requirements.exclude_launches | others)
+            route = find_route(replace(on_its_host, context_length=full_length), last_resort=False)
+            if isinstance(route, Route) and not route.is_busy(is_busy):
+                requirements = on_its_host
         if stream.tokens and (helpful := preferred(stream.job.sampling)):
             best = replace(requirements, context_length=full_length, capabilities=requirements.capabilities | helpful)
             route = find_route(best, last_resort=False)
@@ -329,6 +335,18 @@ class Router:
         if (share := self._table.trials.get(choice.pool)) is None:
             return choice
         return share.choose(choice, policy, endpoints, load, self.lookup(stream), stream.context.now())
+
+    def _list_unable_to_load(self, stream: Stream) -> frozenset[str]:
+        """Return the other launches, if some can load the context of a lost stream from the memory of its host."""
+        tokens = stream.job.prompt_tokens + len(stream.tokens)
+        able = {
+            endpoint.launch
+            for endpoint in self._table.endpoints()
+            if endpoint.node == stream.placement.node and endpoint.role is Role.UNIFIED
+            if (record := self._table.record(endpoint.launch)) and record.kv_in_memory
+            if is_costly(tokens, self._table.prefixes[endpoint.launch][0].expected_rate)
+        }
+        return frozenset(endpoint.launch for endpoint in self._table.endpoints()) - able if able else frozenset()
 
     def _list_pair_exclusions(self, stream: Stream, excluded: frozenset[str]) -> list[frozenset[str]]:
         """Return the exclusions to try after a failed transfer. Either half may be at fault, so both come first."""

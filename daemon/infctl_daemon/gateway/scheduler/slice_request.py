@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from infctl.domain.request.events import Break
 from infctl.domain.request.replay import GRAMMARS, Continue
+from infctl.domain.routing.pairs import Route
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.request.generation import PromptImage
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
@@ -17,12 +18,14 @@ from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.preparation import Preparation
 from infctl_daemon.gateway.streams.attempt import classify_end, find_failure
+from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import bind
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
 from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 from infctl_daemon.gateway.upstream.request import EngineRequest, address, bootstrap_fields
 from infctl_engine.protocol import Options
+from infctl_engine.slices import MAX_PREFILL
 
 MAX_PLACEHOLDER_IDS = 16  # templates mark an image with a few ids, and a slice must have all of them or none
 _CACHE_KEY_FIELDS = ("lora_path", "cache_salt", "extra_key")
@@ -39,20 +42,33 @@ class SliceFailure(NamedTuple):
 
 
 class Slice:
-    """A request for the first `end` tokens. `on_end` is called once, and never after `close`."""
+    """A request for the first `end` tokens. `on_end` is called once, and never after `close`.
 
-    def __init__(self, rid: str, end: int, on_end: Callable[[Slice], None]) -> None:
+    With `max_prefill`, the engine computes at most so many, and the answer lowers `end` if it `was_cut`.
+    """
+
+    def __init__(self, rid: str, end: int, on_end: Callable[[Slice], None], max_prefill: int = 0) -> None:
         self.rid = rid
         self.end = end
+        self.max_prefill = max_prefill
+        self.was_cut = False
         self.found_cached = 0
         self.cached_details: dict[str, Any] | None = None
         self.failure: SliceFailure | None = None
         self.connections: dict[str, EngineConnection] = {}  # by launch, while its answer is outstanding
         self._on_end = on_end
 
+    @property
+    def loaded(self) -> int:
+        """The tokens that came from the KV store."""
+        return int((self.cached_details or {}).get("storage") or 0)
+
     def on_answer(self, launch: str, cached: int, details: dict[str, Any] | None) -> None:
         self.cached_details = details or self.cached_details
         self.found_cached = max(self.found_cached, cached)
+        if self.max_prefill and cached + self.max_prefill < self.end:
+            self.end = cached + self.max_prefill
+            self.was_cut = True
         self.connections.pop(launch).close(gently=True)
         if not self.connections:
             self._on_end(self)
@@ -60,6 +76,12 @@ class Slice:
     def fail(self, failure: SliceFailure) -> None:
         self.failure = failure
         self._on_end(self)
+
+
+class _Destination(NamedTuple):
+    stream: Stream
+    route: Route
+    rank: int | None
 
 
 @dataclass(slots=True)
@@ -91,31 +113,50 @@ class SliceSender:
     engine_tls: ssl.SSLContext | None
 
     def send(
-        self, preparation: Preparation, end: int, on_end: Callable[[Slice], None], *, awaits_decode: bool
+        self,
+        preparation: Preparation,
+        end: int,
+        on_end: Callable[[Slice], None],
+        *,
+        awaits_decode: bool,
+        max_prefill: int,
     ) -> Slice:
         """Have the target compute the first `end` tokens of the context, or more if that would split an image.
 
-        `awaits_decode`: it also does the job of `await_decode_step`.
+        `awaits_decode`: it also does the job of `await_decode_step`. `max_prefill` is as in `Slice`.
         """
         stream = preparation.stream
         request = stream.job.request
         id_count, image_count = find_cut(end, request.images)
         ids = stream.job.context_ids(stream.tokens)[:id_count]
         end = len(ids) + sum(image.tokens for image in request.images[:image_count])
-        extra = {name: request.extra[name] for name in _CACHE_KEY_FIELDS if name in request.extra}
-        extra |= request.select_media(image_count)
+        extra = _select_cache_keys(stream) | request.select_media(image_count)
         sampling: dict[str, Any] = dict(_GREEDY)
         if id_count >= len(stream.job.prompt_ids) + len(stream.tokens):
             end = preparation.tokens  # the images' tokens are estimates
             if preparation.move.source.is_alive:  # the target compiles the grammar before the switch
                 sampling |= {name: request.sampling[name] for name in GRAMMARS if name in request.sampling}
-        new_slice = Slice(_make_rid(stream.id), end, on_end)
-        return self._start(preparation, new_slice, ids, sampling, extra, max_new=2 if awaits_decode else 1)
+            if preparation.has_recurrent_state:  # the next request computes the last token, from the state before it
+                ids = ids[:-1] or ids
+                end -= 1
+        new_slice = Slice(_make_rid(stream.id), end, on_end, max_prefill)
+        target = _Destination(stream, preparation.route, preparation.choice.replica)
+        return self._start(target, new_slice, ids, sampling, extra, max_new=2 if awaits_decode else 1)
+
+    def send_checkpoint(
+        self, stream: Stream, route: Route, rank: int | None, max_prefill: int, on_end: Callable[[Slice], None]
+    ) -> Slice:
+        """Have the stream's own worker cache its context, apart from the last token."""
+        ids = stream.job.context_ids(stream.tokens)[:-1]
+        request = Slice(_make_rid(stream.id), len(ids), on_end, max_prefill)
+        target = _Destination(stream, route, rank)
+        return self._start(target, request, ids, _GREEDY, _select_cache_keys(stream), max_new=1)
 
     def await_decode_step(self, preparation: Preparation, on_end: Callable[[Slice], None]) -> Slice:
         """Ask the target for two tokens. SGLang decodes the second one only when nobody's prefill is left."""
         request = Slice(_make_rid(preparation.stream.id), 1, on_end)
-        return self._start(preparation, request, [0], _GREEDY, {}, max_new=2)
+        target = _Destination(preparation.stream, preparation.route, preparation.choice.replica)
+        return self._start(target, request, [0], _GREEDY, {}, max_new=2)
 
     def close(self, request: Slice) -> None:
         """Abort whatever is left of the slice."""
@@ -126,7 +167,7 @@ class SliceSender:
 
     def _start(
         self,
-        preparation: Preparation,
+        target: _Destination,
         request: Slice,
         ids: Sequence[int],
         sampling: dict[str, Any],
@@ -134,9 +175,12 @@ class SliceSender:
         *,
         max_new: int,
     ) -> Slice:
-        workers = list(filter(None, map(self.table.record, preparation.launches)))
-        rank = preparation.choice.replica
-        if preparation.route.prefill is not None:
+        stream, route, rank = target
+        launches = (worker.launch for worker in (route.decoder, route.prefill) if worker)
+        workers = list(filter(None, map(self.table.record, launches)))
+        if request.max_prefill:
+            sampling = sampling | {"custom_params": {MAX_PREFILL: request.max_prefill}}
+        if route.prefill is not None:
             decode, prefill = workers
             extra = extra | bootstrap_fields(prefill, bind(request.rid, prefill, decode, request.end, rank).room)
         elif rank is not None:
@@ -144,7 +188,7 @@ class SliceSender:
         engine_request = EngineRequest(request.rid, ids, sampling, Continue(max_new, 0, ()), extra)
         options = Options(rendered=True)
         if not extra.keys().isdisjoint(MEDIA_FIELDS):
-            options.media = preparation.stream.job.request.media_prompt
+            options.media = stream.job.request.media_prompt
         for worker in workers:
             payload, frames = engine_request.encode(worker, self.table.api_key(worker.launch), options)
             self._connect(request, worker, payload, frames)
@@ -155,6 +199,11 @@ class SliceSender:
         request.connections[worker.launch] = connection
         tls = self.engine_tls if worker.url.startswith("https:") else None
         connection.start(*address(worker.url), tls, pool=self.pool)
+
+
+def _select_cache_keys(stream: Stream) -> dict[str, Any]:
+    extra = stream.job.request.extra
+    return {name: extra[name] for name in _CACHE_KEY_FIELDS if name in extra}
 
 
 def _make_rid(stream_id: str) -> str:

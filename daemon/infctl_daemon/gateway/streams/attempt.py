@@ -52,7 +52,8 @@ class AttemptEvents(Protocol):
 class Attempt:
     """One try on one launch; its events carry its epoch and launch. On a pair, this is the decode half."""
 
-    __slots__ = ("_carried", "_closed", "_finished_cleanly", "_held_frames", "_unconfirmed", "_wants_meta", "base",
+    __slots__ = ("__weakref__", "_carried", "_closed", "_finished_cleanly", "_held_frames", "_unconfirmed",
+                 "_wants_meta", "base",
                  "epoch", "events", "failures", "last_seen", "launch", "placement", "prefill", "silent", "stream",
                  "upstream")  # fmt: skip
     connection_type: ClassVar[type[EngineConnection]] = EngineConnection

@@ -16,6 +16,7 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS
 from infctl_daemon.gateway.recent_counts import RecentCounts
+from infctl_daemon.gateway.routing.prefix_index import PoolCosts
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.streams.attempt import Attempt
@@ -150,7 +151,10 @@ class LoadReport(StreamObserver):
         reserved = self.registry.reserved
         contexts = self.conversations.count_tokens()
         turns = self.conversations.count_waiting()
-        others = (*unpaired, *stragglers, *reserved, *contexts, *self.conversations.leaving)
+        unsliced = [
+            launch for launch, replicas in self.table.prefixes.items() if any(each.keeps_no_slices for each in replicas)
+        ]
+        others = (*unpaired, *unsliced, *stragglers, *reserved, *contexts, *self.conversations.leaving)
         recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *others))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
@@ -162,6 +166,8 @@ class LoadReport(StreamObserver):
             latency = latencies.get(launch, LatencyStats())
             rate, kv_tokens = self.prefills.stats(launch)
             hits = self.hits.of(launch, now)
+            replicas = self.table.prefixes.get(launch)
+            costs = replicas[0].costs if replicas else PoolCosts()
             loads[launch] = LaunchLoad(
                 streams=len(streams),
                 tokens=sum(len(stream.tokens) for stream in streams),
@@ -189,6 +195,10 @@ class LoadReport(StreamObserver):
                 conversations=self.count_conversations_left(launch),
                 context_tokens=contexts[launch],
                 waiting_for_turn=turns[launch],
+                first_token_cost=costs.curve.first,
+                depth_cost=costs.curve.slope,
+                load_tokens_per_s=round(costs.load_rate),
+                keeps_no_slices=launch in unsliced,
             )
         return loads
 

@@ -70,6 +70,7 @@ class Membership:
             models=True,
             engine_plugin=True,
             kv_store=True,
+            kv_slices=True,
             images=True,
             started_at=now_text(),
         )

@@ -318,6 +318,7 @@ class GroupLoop:
             kill_at=self.executor.kill_at(state.launch),
             retry_at=retry_at,
             kv_use=launch.kv_use if launch else "",
+            kv_store_tokens=launch.kv_store_tokens if launch else 0,
             standby=self.executor.standby.status,
             start_seconds=launch.start_seconds if launch else {},
             spec_revision=spec_entry[1] if spec_entry else 0,

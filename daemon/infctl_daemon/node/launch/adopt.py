@@ -146,6 +146,10 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     launch.standby_inputs = state.standby_inputs
     launch.start_seconds = state.start_seconds
     launch.kv_identity = state.kv_identity
+    launch.kv_cache_bytes = state.kv_cache_bytes
+    launch.cuts_slices = state.cuts_slices
+    launch.has_recurrent_state = state.has_recurrent_state
+    launch.has_older_host = launch.plan is not None and not launch.plan.kv_slices
     launch.routes = state.routes
     launch.capabilities = state.capabilities
     launch.plugin_problem = state.plugin_problem

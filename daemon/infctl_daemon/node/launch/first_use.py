@@ -14,7 +14,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from infctl.domain.causes import Kind, Recovery, traits, was_killed
-from infctl.domain.errors import StoreError
+from infctl.domain.errors import NotReady, StoreError
 from infctl.domain.group.restart import MAX_RETRY, RestartPolicy
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records.cluster import EndpointRecord, GroupSpec
@@ -26,6 +26,7 @@ from infctl_daemon.node.launch import features, lifecycle
 from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.runtime.ticker import next_tick
+from infctl_engine import slices
 from infctl_engine.hooks import failure_marker
 
 FAILURES_TO_BLAME = 2
@@ -78,6 +79,7 @@ class FirstUse:
                 self._stage = "check"
             outcome = await capabilities.prove(launch.engine, launch.spec, time_left(), skipped)
             launch.capabilities, launch.plugin_problem = outcome
+            await _check_slices(launch, time_left())
         else:
             launch.plugin_problem = capabilities.CHECK_CRASHED
         if launch.plugin_problem and not launch.ending:
@@ -188,6 +190,14 @@ class FirstUse:
                 if spec and _hash_without_place(decode(GroupSpec, spec.value)) == _hash_without_place(launch.spec):
                     return True
         return False
+
+
+async def _check_slices(launch: Launch, seconds: float) -> None:
+    """Without a KV store or recurrent state, gateways know well enough what the engine has cached."""
+    assert launch.engine is not None
+    if (launch.kv_identity or launch.has_recurrent_state) and not launch.has_older_host and seconds >= 1:
+        with contextlib.suppress(NotReady):
+            launch.cuts_slices = await launch.engine.has_hooks(slices.NAME, min(seconds, capabilities.DEADLINE))
 
 
 def _hash_without_place(spec: GroupSpec) -> str:

@@ -25,6 +25,7 @@ from infctl_daemon.engine import kv_store
 from infctl_daemon.engine.version import Build
 from infctl_daemon.node import metrics
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import kv_memory
 from infctl_daemon.node.launch.engine_info import loaded_contents
 from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
@@ -35,7 +36,10 @@ SWEEP_INTERVAL = 10.0
 SWEEP_DEADLINE = 300.0
 CREATE_DEADLINE = 60.0
 COUNT_INTERVAL = 1.0
+CAPACITY_CHANGE = 0.1  # a smaller one is not worth a write to etcd
 REPORT_BYTES = 64 * 1024
+MEMORY_RATIO = 2  # of the GPUs' KV: the running contexts, and as many between two steps; SGLang's host tier has as much
+MIN_MEMORY_BYTES = 2**30  # SGLang rounds the size of a small cache to nothing
 MAX_FAILED_STARTS = 2  # failed starts with the store before one is tried without it
 
 
@@ -56,7 +60,8 @@ async def arguments(context: NodeContext, launch: Launch, build: Build, warn: Ca
     if launch.name in contents:
         launch.kv_use = KvUse.UNSHARED
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
-    return kv_store.arguments(spec, Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout))
+    settings = Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout)
+    return kv_store.arguments(spec, settings, has_older_host=launch.has_older_host)
 
 
 async def _create_folder(context: NodeContext, launch: Launch) -> str:
@@ -71,6 +76,8 @@ async def _create_folder(context: NodeContext, launch: Launch) -> str:
 def _find_obstacle(context: NodeContext, launch: Launch, build: Build) -> str:
     if context.kv_store_failures.get(launch.settings_hash, 0) >= MAX_FAILED_STARTS:
         return "an earlier launch failed with it; see that launch's log"
+    if launch.pool.kv_store and launch.pool.kv_store.is_in_memory and len(launch.spec.placement) > 1:
+        return "a store in memory needs a group on one host"
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
     for host in launch.spec.placement[1:]:
@@ -106,28 +113,58 @@ async def _clean(context: NodeContext, launch: Launch, **options: Any) -> Folder
     user = context.containers.user
     pool = launch.spec.pool
     assert store is not None
+    if store.is_in_memory:
+        try:
+            await asyncio.to_thread(kv_memory.note_use, context, pool)
+        except OSError as error:  # then nobody would free that memory
+            raise KvFolderUnusable(f"cannot write to {context.state_dir}: {error.strerror}") from None
     report = await sweep(
         folder_of(store.path, context.keys.cluster, pool),
         SWEEP_DEADLINE,
         patient=True,
         clean=True,
-        size=store.size,
         max_age=store.max_age,
         owner=[user.uid, user.gid] if user else [os.geteuid(), os.getegid()],
-        **options,
+        **({"size": store.size} | options),
     )
     for reason in metrics.KV_REMOVALS:
         context.counters.metrics.count(metrics.KV_REMOVED, pool, reason, by=report.removed.get(reason, 0))
     return report
 
 
+def _size_for_memory(context: NodeContext, launch: Launch) -> int:
+    """Return the bytes that the pool's groups on this host could use. The sweep lowers that to what is free."""
+    spec = launch.spec
+    groups = sum(other.pool == spec.pool for other, _ in context.cluster.specs.values())
+    return max(MIN_MEMORY_BYTES, MEMORY_RATIO * launch.kv_cache_bytes * spec.ranks_per_host * max(1, groups))
+
+
 async def keep_swept(context: NodeContext, launch: Launch) -> None:
-    """Create the pool's folder and sweep it for as long as the launch runs. Report when it fails and recovers."""
+    """Create the pool's folder and sweep it for as long as the launch runs."""
+    if launch.has_store_in_memory:
+        context.kv_memory_users[launch.name] = launch.spec.pool
+    try:
+        await _sweep_for_ever(context, launch)
+    finally:
+        context.kv_memory_users.pop(launch.name, None)
+
+
+async def _sweep_for_ever(context: NodeContext, launch: Launch) -> None:
+    """Report when the folder fails and recovers.
+
+    A store in memory is sized once for each launch, when that has allocated its own memory. So it cannot grow into what
+    a crashed engine has freed, and needs again.
+    """
     group = launch.spec.name
     while True:
+        options: dict[str, Any] = {"launches": {group: launch.name}, "fresh": SWEEP_INTERVAL / 2}
+        awaits_load = launch.has_store_in_memory and launch.token_limit is None
+        if launch.has_store_in_memory and not awaits_load and not launch.kv_store_limit:
+            options |= {"size": _size_for_memory(context, launch), "fresh": 0}
         try:
-            report = await _clean(context, launch, launches={group: launch.name}, fresh=SWEEP_INTERVAL / 2)
+            report = await _clean(context, launch, **options)
             launch.kv_bytes = report.bytes
+            launch.kv_store_limit = 0 if awaits_load else report.limit
             problem = ""
         except KvFolderUnusable as error:
             launch.kv_bytes = None
@@ -137,7 +174,11 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
             launch.is_kv_usable = is_usable
             kind = "kvstore.available" if launch.is_kv_usable else "kvstore.unavailable"
             context.events.emit(kind, f"group/{group}", message=problem, launch=launch.name)
-        await asyncio.sleep(SWEEP_INTERVAL)
+        if awaits_load:  # the store takes nothing until it is sized
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(launch.has_settings.wait(), SWEEP_INTERVAL)
+        else:
+            await asyncio.sleep(SWEEP_INTERVAL)
 
 
 async def keep_counting(context: NodeContext, launch: Launch, publish_status: Callable[[], None]) -> None:
@@ -154,7 +195,18 @@ async def keep_counting(context: NodeContext, launch: Launch, publish_status: Ca
         if launch.kv_use not in (use, KvUse.UNSHARED):
             launch.kv_use = use
             publish_status()
+        tokens = _count_capacity(launch, counts)
+        if abs(tokens - launch.kv_store_tokens) > CAPACITY_CHANGE * launch.kv_store_tokens:
+            launch.kv_store_tokens = tokens
+            publish_status()
         await asyncio.sleep(COUNT_INTERVAL)
+
+
+def _count_capacity(launch: Launch, counts: Counter[str]) -> int:
+    """Go by what was written, which includes windows and recurrent states. Each host writes as much as this one."""
+    if not (counts["written"] and counts["written_bytes"]):
+        return 0
+    return launch.kv_store_limit * counts["written"] // (counts["written_bytes"] * len(launch.spec.placement))
 
 
 def _judge_use(counts: Counter[str]) -> KvUse:

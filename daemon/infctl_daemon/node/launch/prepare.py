@@ -105,6 +105,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
     kv_event_args = _set_up_kv_events(context, launch, build, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
+    launch.has_older_host = _has_older_host(context, launch)
     kv_store_args = await kv_store.arguments(context, launch, build, warn)
     gate_args = gate.add_gate(context, launch) if context.is_standby and not launch.loads_early else ()
     _create_plan(launch, rendezvous)
@@ -160,6 +161,13 @@ def _host_without_plugin(context: NodeContext, launch: Launch) -> str:
         if lease is None or not lease.engine_plugin:
             return f"node/{host.node} ran an older infctl-noded at the launch"
     return ""
+
+
+def _has_older_host(context: NodeContext, launch: Launch) -> bool:
+    if launch.plan is not None:
+        return not launch.plan.kv_slices
+    members = (context.cluster.nodes.get(host.node) for host in launch.spec.placement[1:])
+    return not all(lease and lease.kv_slices for lease in members)
 
 
 async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> ModelIdentity:
@@ -283,6 +291,7 @@ def _create_plan(launch: Launch, rendezvous: int) -> None:
         kv_events=launch.kv_feed is not None,
         engine_plugin=not launch.plugin_problem,
         kv_store=launch.pool.kv_store if launch.kv_identity else None,
+        kv_slices=not launch.has_older_host,
     )
 
 

@@ -70,6 +70,12 @@ class Launch:
     kv_bytes: int | None = None  # and that store's size at the last sweep; None: it cannot be used
     is_kv_usable: bool = True  # until a sweep fails
     kv_use: str = ""  # a `KvUse`
+    kv_store_limit: int = 0  # in bytes, at the last sweep; 0: unknown
+    kv_store_tokens: int = 0  # how many fit into that
+    kv_cache_bytes: int = 0  # on each of its GPUs
+    has_older_host: bool = False  # whose ranks would not follow `LaunchPlan.kv_slices`
+    cuts_slices: bool = False
+    has_recurrent_state: bool = False
     capabilities: list[str] = field(default_factory=list)  # once they are proved
     routes: list[str] = field(default_factory=list)  # the engine's, for clients
     plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing
@@ -98,6 +104,7 @@ class Launch:
     precedence: Precedence = Precedence.UNKNOWN  # of that exit
     exception: str = ""  # that ended its start
     starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start succeeds or fails
+    has_settings: asyncio.Event = field(default_factory=asyncio.Event)  # set when the engine has reported them
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
     recording: asyncio.Lock = field(default_factory=asyncio.Lock)
     exit_info: ExitInfo | None = None  # set once it has ended
@@ -115,6 +122,10 @@ class Launch:
     def task(self) -> str:
         """The task of a loaded embedding or rerank engine, else ""."""
         return self.engine.task if self.engine else ""
+
+    @property
+    def has_store_in_memory(self) -> bool:
+        return bool(self.kv_identity) and self.pool.kv_store is not None and self.pool.kv_store.is_in_memory
 
     @property
     def settings_hash(self) -> str:

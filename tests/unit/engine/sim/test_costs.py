@@ -121,7 +121,7 @@ def test_loads_take_turns_and_hold_up_nobody_else(run, store):
 
 def test_store_that_is_slower_than_prefill_is_given_up(run, store):
     run(store, [A, B])
-    _, slow, skipped = run((*store, f"--sim-store-read-rate={KV_BYTES / 20}"), [[24]], [A], [B])
+    _, slow, skipped = run((*store, f"--sim-store-read-rate={KV_BYTES / 20}"), [[24] * 256], [A], [B])
     assert (slow.cached, skipped.cached) == (3 * 64, 0)  # 2 s a block, and 5 s of slack
 
 

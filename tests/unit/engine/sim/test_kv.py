@@ -15,6 +15,7 @@ from infctl_daemon.engine.sim.ranks.attention_rank import AttentionRank
 from infctl_daemon.engine.sim.ranks.kv import Memory
 from infctl_daemon.engine.sim.ranks.request import Request
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, fold
+from infctl_engine.cost_curve import CostCurve
 
 PARAMS: dict[str, Any] = {
     "max_new": 50, "min_new": 0, "stop_ids": [], "stops": [], "ignore_eos": True, "no_stop_trim": False,
@@ -88,7 +89,8 @@ def test_eviction_is_lru(vocab: Vocabulary):
 
 
 def prefill(capacity: int, requests: list[Request], **options: Any) -> AttentionRank:
-    rank = AttentionRank(Options(model_path="", tokenizer_path="", **options), Memory(capacity, 7, keep=True))
+    memory = Memory(capacity, 7, keep=True)
+    rank = AttentionRank(Options(model_path="", tokenizer_path="", **options), memory, CostCurve())
     rank.waiting += requests
     while step := rank.begin_prefill():
         rank.end_prefill(*step)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -29,7 +30,9 @@ def make_launch(*arguments: str, fails: bool = False) -> Any:
     spec = GroupSpec(
         name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1, engine_args=list(arguments)
     )
-    return SimpleNamespace(spec=spec, engine=SimpleNamespace(parsers=parsers), parsers=None)
+    return SimpleNamespace(
+        spec=spec, engine=SimpleNamespace(parsers=parsers), parsers=None, has_settings=asyncio.Event()
+    )
 
 
 @pytest.mark.parametrize(
@@ -102,6 +105,7 @@ async def test_deterministic_needs_engine_version(
     launch.kv_tokens = 0
     launch.cache_tokens = 0
     launch.prefix_cache = True
+    launch.has_store_in_memory = launch.cuts_slices = launch.has_recurrent_state = False
     launch.task = ""
     endpoint = build_record(context, launch, 1, "ready")
     assert (endpoint.engine_version, endpoint.deterministic) == (version, exact)

@@ -52,7 +52,8 @@ async def test_publish_reads_hold_before_listing(held: str, before: str, listed:
         url_at=lambda address: f"http://{address}:1",
         parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False, kv_feed=None,
         capabilities=[], plugin_problem="", task="", kv_identity="", running_limit=0, kv_tokens=0,
-        prefix_cache=True, cache_tokens=0, conversation_seconds=30.0,
+        prefix_cache=True, cache_tokens=0, conversation_seconds=30.0, has_store_in_memory=False, cuts_slices=False,
+        has_recurrent_state=False,
     )  # fmt: skip
 
     await Registrar(context, "a").publish(launch, claim.generation, before, lambda: False)

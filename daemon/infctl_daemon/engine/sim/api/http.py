@@ -34,7 +34,8 @@ from infctl_daemon.engine.sim.lora import Adapters
 from infctl_daemon.engine.sim.ranks.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.ranks.scheduler import HEALTH_PREFIX
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary
-from infctl_engine.protocol import GENERATE_PATH, RENDER_PATH
+from infctl_engine import slices
+from infctl_engine.protocol import GENERATE_PATH, HOOKS_PATH, RENDER_PATH
 from infctl_engine.relay_protocol import RELAY_PATH, ROUTES_PATH
 
 _ADMIN_PATHS = (
@@ -184,6 +185,7 @@ class HttpApi:
         if self._options.plugin != "missing":
             plugin = PluginRoutes(self._tokenizer, model["reasoning_parser"] or "", model["tool_call_parser"] or "")
             route.add_post(RENDER_PATH, plugin.render)
+            route.add_get(HOOKS_PATH, _report_hooks)
             route.add_post(GENERATE_PATH, partial(self._generation.handle, plugin=plugin))
             if model["is_generation"]:
                 route.add_get(ROUTES_PATH, relay.list_routes)
@@ -278,3 +280,7 @@ class HttpApi:
 
 async def _server_header(_: web.Request, response: web.StreamResponse) -> None:
     response.headers["Server"] = "uvicorn"
+
+
+async def _report_hooks(_request: web.Request) -> web.Response:
+    return web.json_response({slices.NAME: ""})

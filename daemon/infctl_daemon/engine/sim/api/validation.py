@@ -21,6 +21,7 @@ from typing import Any
 from infctl_daemon.engine.sim.api.logprobs import LogprobOptions
 from infctl_daemon.engine.sim.lora import Adapters, LoraError
 from infctl_daemon.engine.sim.sampling.patterns import GRAMMARS, pattern_of
+from infctl_engine.slices import MAX_PREFILL
 
 FAKE_HOST = "2.2.2.2"
 
@@ -133,7 +134,10 @@ def admit(body: dict[str, Any], limits: Limits) -> Generate:
 
 def _carry(request: Generate, custom: Any, mode: str) -> Generate:
     """Do as the engine plugin: count the last `infctl_k` input ids as output, and add a receipt to the frames."""
-    if mode == "missing" or not isinstance(custom, dict) or (count := custom.get("infctl_k")) is None:
+    if mode == "missing" or not isinstance(custom, dict):
+        return request
+    request.params["max_prefill"] = custom.get(MAX_PREFILL)
+    if (count := custom.get("infctl_k")) is None:
         return request
     if type(count) is not int or not 0 <= count < len(request.ids):
         return replace(request, too_long="infctl: infctl_k is not a number of input ids")

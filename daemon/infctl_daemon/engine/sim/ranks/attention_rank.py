@@ -15,6 +15,8 @@ from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.ranks.kv import Memory
 from infctl_daemon.engine.sim.ranks.load_snapshot import Loads
 from infctl_daemon.engine.sim.ranks.request import Request
+from infctl_engine.cost_curve import CostCurve
+from infctl_engine.prefill_cost import MIN_STEP_TOKENS
 
 _HIT_RATE_SECONDS = 15.0  # SGLang's window
 _RESERVED_SHARE = 0.1
@@ -30,7 +32,10 @@ class Prefill(NamedTuple):
 
 
 class AttentionRank:
-    def __init__(self, options: Options, memory: Memory) -> None:
+    """It measures `prefill_cost` as the plugin does for the KV store."""
+
+    def __init__(self, options: Options, memory: Memory, prefill_cost: CostCurve) -> None:
+        self._prefill_cost = prefill_cost
         self._options = options
         self.memory = memory
         self.waiting: deque[Request] = deque()
@@ -48,11 +53,6 @@ class AttentionRank:
     @property
     def busy(self) -> bool:
         return bool(self.waiting or self.running or self._chunked)
-
-    @property
-    def prefill_rate(self) -> float:
-        """The tokens a second of all prefills so far, or 0, as the plugin measures it for the KV store."""
-        return self._prefilled / self._prefill_seconds if self._prefill_seconds else 0.0
 
     def publish(self, steps: int) -> Loads:
         """Evict what the last step displaced, send the KV events, and return the load."""
@@ -109,13 +109,19 @@ class AttentionRank:
     def _time_prefill(self, batch: list[Request], excess: int, copied: int) -> float:
         """Return the seconds for all but the last `excess` tokens. SGLang copies from the host while it computes."""
         options = self._options
-        computing = 0.0
+        computing = depths = 0.0
+        tokens = 0
         for request in batch:
+            start = request.held_tokens - request.to_prefill
             end = request.held_tokens - (excess if request is batch[-1] else 0)
-            computing += options.prefill_seconds(request.held_tokens - request.to_prefill, end)
-        return options.first_token_seconds + max(
-            computing, copied * options.token_bytes_per_gpu / options.host_read_rate
-        )
+            computing += options.prefill_seconds(start, end)
+            tokens += end - start
+            depths += (end - start) * (start + end) / 2
+        copying = copied * options.token_bytes_per_gpu / options.host_read_rate
+        seconds = options.first_token_seconds + max(computing, copying)
+        if tokens >= MIN_STEP_TOKENS:
+            self._prefill_cost.add(tokens, depths / tokens, seconds)
+        return seconds
 
     def end_prefill(self, batch: list[Request], new_tokens: int, seconds: float) -> None:
         self._prefill_seconds += seconds
@@ -147,6 +153,8 @@ class AttentionRank:
                 break
             if self.memory.is_loading(request):
                 continue
+            if request.max_prefill and not request.out:  # as the engine plugin does
+                request.cut(self.memory.count_cached(request) + request.max_prefill)
             self._check(request)
             reserved += int(_RESERVED_SHARE * request.tokens_left)
             if (batch or self.running) and not self.memory.fits(reserved + self.memory.count_needed(request)):

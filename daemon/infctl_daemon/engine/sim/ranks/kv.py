@@ -4,7 +4,7 @@ A prefix is cached only after it was computed here with the same adapter and cac
 share a cached prefix hold it once. Other prefixes are evicted for them. Running requests never exceed the capacity.
 
 The host tier is written through, which is SGLang's default. It holds a copy of what the device has, so the two sizes
-do not add up. A prefix goes to the shared store once, when it reaches the host tier.
+do not add up. A prefix goes to the shared store when it reaches the host tier.
 """
 
 from __future__ import annotations
@@ -117,6 +117,12 @@ class Memory:
     def is_loading(self, request: Request) -> bool:
         return request in self._loads and time.monotonic() < self._loads[request].ready_at
 
+    def count_cached(self, request: Request) -> int:
+        """Count the leading tokens of a waiting request that any tier has, or that the store has delivered."""
+        _, in_memory = self._match(request)
+        loaded = self._loads.get(request)
+        return loaded.end if loaded and loaded.start <= in_memory < loaded.end else in_memory
+
     def enter(self, request: Request) -> int:
         """Hold memory until `release`, set the state after the prompt, and return how many tokens must be computed."""
         states = self._compute_states(request)
@@ -125,6 +131,7 @@ class Memory:
         on_device = lengths[0]
         cached = in_memory = max(lengths)
         if not request.out:  # or else it was retracted, and its state and its report stand
+            del states[request.held_tokens :]  # a slice may have been cut
             request.state = states[-1]
             loaded = self._loads.pop(request, None)
             if loaded and loaded.start <= in_memory < loaded.end:

@@ -9,14 +9,15 @@ from __future__ import annotations
 import json
 import mmap
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from infctl_daemon.engine.sim.ranks.sparse_blocks import STATE_BYTES, SparseBlocks
 from infctl_engine import kv_blocks
+from infctl_engine.cost_curve import CostCurve
 from infctl_engine.kv_running import PROTECT_EVERY
+from infctl_engine.kv_setup import PAGE_TOKENS
 from infctl_engine.kv_tier import BlockFiles, Settings, Tier
 
 _DISK_PAGE_BYTES = 4096  # a block up to this size has no room for a hole
@@ -36,14 +37,14 @@ class Loaded(NamedTuple):
 class SharedKv:
     """A prefix is given as the `states` after each of its tokens, and the `space` of its cache key."""
 
-    def __init__(self, config: str, prefill_rate: Callable[[], float], token_bytes: int, read_rate: float) -> None:
+    def __init__(self, config: str, prefill_cost: CostCurve, token_bytes: int, read_rate: float) -> None:
         self._block_bytes = token_bytes * PAGE_TOKENS
         self._block_seconds = self._block_bytes / read_rate
         self._read_seconds = 0.0  # simulated, of all loads so far
         self._busy_until = 0.0
         files: BlockFiles = SparseBlocks(self._block_bytes) if self._block_bytes > _DISK_PAGE_BYTES else kv_blocks
         settings = Settings(**json.loads(config)["infctl"])
-        self._tier = Tier(settings, prefill_rate, files=files, load_clock=lambda: time.monotonic() + self._read_seconds)
+        self._tier = Tier(settings, prefill_cost, files=files, load_clock=lambda: time.monotonic() + self._read_seconds)
         self._writer = ThreadPoolExecutor(1)
         self._protect_at = 0.0
 
@@ -59,13 +60,13 @@ class SharedKv:
         first = cached // PAGE_TOKENS
         pages = _pages(states, space)[first:]
         pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS else []
-        if len(pages) * PAGE_TOKENS < _MIN_LOAD_TOKENS or not (loaded := self._read(pages)):
+        if len(pages) * PAGE_TOKENS < _MIN_LOAD_TOKENS or not (loaded := self._read(pages, first)):
             return None
         self._busy_until = began + len(loaded) * self._block_seconds
         return Loaded(first * PAGE_TOKENS, (first + len(loaded)) * PAGE_TOKENS, loaded[-1], self._busy_until)
 
-    def _read(self, pages: Sequence[str]) -> list[int]:
-        """Return the state after each of the leading pages that can be loaded."""
+    def _read(self, pages: Sequence[str], first: int) -> list[int]:
+        """Return the state after each of the leading pages that can be loaded. They follow `first` others."""
         states: list[int] = []
 
         def use(_index: int, data: memoryview) -> None:
@@ -73,7 +74,8 @@ class SharedKv:
             self._read_seconds += self._block_seconds
 
         for at in range(0, len(pages), _BATCH_PAGES):
-            if self._tier.load(pages[at : at + _BATCH_PAGES], self._block_bytes, PAGE_TOKENS, use) < _BATCH_PAGES:
+            batch = pages[at : at + _BATCH_PAGES]
+            if self._tier.load(batch, self._block_bytes, PAGE_TOKENS, use, (first + at) * PAGE_TOKENS) < _BATCH_PAGES:
                 break
         return states
 
@@ -86,18 +88,17 @@ class SharedKv:
         """Publish, in the background, the pages that end after the first `known` tokens. With a `rid`, time it."""
         first = known // PAGE_TOKENS
         pages = _pages(states, space)
-        new_pages = pages[first:]
-        parent = pages[first - 1] if first else None
-        if new_pages:
+        if first < len(pages):
             if rid:
-                self._tier.times.prefilled(rid, new_pages[-1])
-            self._writer.submit(
-                self._tier.save,
-                new_pages,
-                parent,
-                PAGE_TOKENS,
-                lambda at: self._make_block(int(new_pages[at]) ^ space),
-            )
+                self._tier.times.prefilled(rid, pages[-1])
+            self._writer.submit(self._write, pages, first, space)
+
+    def _write(self, pages: list[str], first: int, space: int) -> None:
+        """Fill a gap before the page `first` too. The plugin may need several writes for that."""
+        if first and not any(self._tier.present(pages[first - 1 : first])):
+            first = 0
+        parent = pages[first - 1] if first else None
+        self._tier.save(pages[first:], parent, PAGE_TOKENS, lambda at: self._make_block(int(pages[first + at]) ^ space))
 
 
 def _pages(states: Sequence[int], space: int) -> list[str]:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from infctl_daemon.engine.sim.ipc import pack_ids, unpack_ids
+from infctl_daemon.engine.sim.ipc import ID_BYTES, pack_ids, unpack_ids
 from infctl_daemon.engine.sim.sampling.constraint import Constraint
 from infctl_daemon.engine.sim.sampling.logits import Distribution, LogitAdjustments, LogprobRequest, best_of
 from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
@@ -66,6 +66,7 @@ class Request:
         "ids",
         "input_logs",
         "logprob_request",
+        "max_prefill",
         "opened",
         "out",
         "out_of_memory",
@@ -118,6 +119,7 @@ class Request:
         self._scripted_ids = scripted_ids  # what it is to say, where the prompt says so
         self._missing_bytes = vocab.missing(ids)
         self._max_new: int = params["max_new"]
+        self.max_prefill: int | None = params.get("max_prefill")
         self._min_new: int = params["min_new"]
         self._ignore_eos: bool = params["ignore_eos"]
         self._stop_ids = frozenset() if self._ignore_eos else frozenset(params["stop_ids"]) | vocab.eos
@@ -170,6 +172,10 @@ class Request:
         if not self.out and self.logprob_request is not None and self.logprob_request.start >= 0:
             return min(self.held_tokens - 1, self.logprob_request.start)
         return self.held_tokens - 1
+
+    def cut(self, end: int) -> None:
+        self._prompt = self._prompt[: end * ID_BYTES]
+        self.ids = self.ids[:end]
 
     def pack(self) -> bytes:
         """Return the packed ids of its prompt and output."""

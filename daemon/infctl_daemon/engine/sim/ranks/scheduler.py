@@ -26,6 +26,7 @@ from infctl_daemon.engine.sim.ranks.request import Request
 from infctl_daemon.engine.sim.sampling.recite import recital
 from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, origin
+from infctl_engine.cost_curve import CostCurve
 from infctl_engine.replay import PROBE_PREFIX
 
 log = logging.getLogger("sim")
@@ -275,21 +276,21 @@ class Scheduler:
 
 def _make_rank(options: Options, number: int, start: int) -> AttentionRank:
     config = options.kv_store_config or ""
+    prefill_cost = CostCurve()
     shared = None
     if '"infctl"' in config:
         read_rate = options.store_read_rate / options.attn_dp_size
-        shared = SharedKv(config, lambda: rank.prefill_rate, options.kv_bytes_per_token, read_rate)
+        shared = SharedKv(config, prefill_cost, options.kv_bytes_per_token, read_rate)
     events = KvEvents(options.kv_events_config, number)
     memory = Memory(
         options.max_total_tokens,
         start,
-        keep=options.radix_cache,
+        keep=options.radix_cache and not options.keeps_no_prefix,
         host_capacity=options.host_tokens,
         events=events,
         shared=shared,
     )
-    rank: AttentionRank = AttentionRank(options, memory)
-    return rank
+    return AttentionRank(options, memory, prefill_cost)
 
 
 def _weights_name(folder: Path, weight_version: str) -> str:

@@ -1,0 +1,45 @@
+"""Adapts SGLang's hierarchical cache to the KV store: its page size, and writes that have failed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from infctl_engine.replay import Hooks, Original
+
+PAGE_TOKENS = 64  # a block is a file, and one for each token would take longer to read than to compute
+
+
+def _choose_page_size(original: Original, settings: Any) -> Any:
+    """Replace only SGLang's last resort. Neither the user, the model nor a kernel has asked for a size by then."""
+    chosen = original(settings)
+    has_store = "infctl_engine" in (settings.hicache_storage_backend_extra_config or "")
+    must_be_unpaged = settings.uses_mamba_radix_cache and settings.mamba_radix_cache_strategy == "no_buffer"
+    has_draft_tree = (settings.speculative_eagle_topk or 1) > 1  # most attention kernels cannot page it
+    if chosen == {"page_size": 1} and has_store and not must_be_unpaged and not has_draft_tree:
+        return {"page_size": PAGE_TOKENS}
+    return chosen
+
+
+def _write_ancestors_again(original: Original, cache: Any, node_id: Any) -> Any:
+    """SGLang offers each node to the store once, and a lookup ends at the first block that is missing.
+
+    So a new node brings along its ancestors at the distances 1, 2, 4 and so on; the store skips what it has. All ranks
+    must make the same calls, which is why this does not depend on whether a write has failed.
+    """
+    ancestors = []
+    if cache.enable_storage and getattr(cache.cache_controller.storage_backend, "fills_gaps", False):
+        ancestor = node_id
+        distance = 1
+        while (ancestor := cache.tree_core.get_parent_node_id(ancestor)) is not None and not cache.is_root(ancestor):
+            if distance.bit_count() == 1:
+                ancestors.append(ancestor)
+            distance += 1
+    for ancestor in reversed(ancestors):
+        original(cache, ancestor)
+    return original(cache, node_id)
+
+
+HOOKS: Hooks = {
+    "arg_groups.overrides._page_size_default": _choose_page_size,
+    "mem_cache.unified_radix_cache.UnifiedRadixCache.write_backup_storage": _write_ancestors_again,
+}
