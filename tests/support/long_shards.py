@@ -36,6 +36,7 @@ SHARDS = {
     "sglang-pairs": ("faults/sglang/test_pairs.py",),
     "sglang-faults": ("faults/sglang/test_engine_faults.py", "faults/sglang/test_stateful_replay.py"),
     "sglang-kv": ("faults/sglang/test_kv_store.py", "faults/sglang/test_tuned_decoding.py"),
+    "sglang-kv-families": ("faults/sglang/test_kv_families.py",),
     "sglang-models": ("faults/sglang/test_*_models.py",),
     "sglang-smollm": ("faults/sglang/test_real_*", "faults/sglang/test_with_clients.py"),
     "sglang-conversations": ("faults/sglang/test_conversations.py",),

@@ -11,6 +11,7 @@ import sys
 
 HELD = "fault_hooks: holding a stream"
 UNPADDED = "FAULT_HOOKS_UNPADDED_ATTENTION"  # an environment variable
+FAMILY = "FAULT_HOOKS_FAMILY"  # another one, for `family_kernels`
 
 
 def hold_at(*tokens_left):
@@ -139,6 +140,10 @@ def install():
         TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda backend: 1
     if "--enable-hierarchical-cache" in sys.argv:
         _hierarchical_cache_on_cpu()
+    if family := os.environ.get(FAMILY):
+        import family_kernels
+
+        family_kernels.install(family)
     if os.environ.get(UNPADDED):
         target = "sglang.srt.layers.attention.torch_native_backend.TorchNativeAttnBackend._run_sdpa_forward_extend"
         HookRegistry.register(target, _attend_to_new_tokens_only, HookType.AROUND)

@@ -1,0 +1,143 @@
+"""What a crash and a move cost on real SGLang, for each kind of cache: full attention, windows and recurrent state."""
+
+import asyncio
+import contextlib
+import json
+import re
+import subprocess
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from infctl.client.local.plan import Engine, Layout, profile
+from infctl.domain.routing.checkpoints import MIN_OUTPUT_TOKENS
+from infctl_engine.kv_tier import COUNTS
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.kv_store import pool_with_store, prompt_of, to_engine
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.clusters.stream_intents import migrate_stream
+from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang_1
+from tests.support.engines.sglang_site.fault_hooks import FAMILY, UNPADDED
+
+pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1800)]
+
+ARCHITECTURES = {"llama": "llama", "gemma3": "gemma3_causal", "lfm2": "lfm2"}
+FLAGS = ("--max-mamba-cache-size", "64", "--chunked-prefill-size", "512")
+PROMPT_TOKENS = 650
+KILL_AT = 2000
+OUTPUT_TOKENS = 2600
+
+
+@contextlib.asynccontextmanager
+async def serve_family(folder, family, pool):
+    need_sglang_1()
+    model = SGLANG_MODEL
+    env = fast_start(architecture=ARCHITECTURES[family]) | {UNPADDED: "1", "SGLANG_MAMBA_CONV_DTYPE": "float32"}
+    if family != "llama":
+        model = folder / family
+        script = Path(__file__).parents[2] / "support/engines/tiny_families.py"
+        await asyncio.to_thread(subprocess.check_call, [SGLANG_PYTHON, "-P", script, family, SGLANG_MODEL, model])
+        env[FAMILY] = family
+    engine = profile(Engine.SGLANG, Layout(folder), model=str(model))
+    spec = {"engine": "sglang", "python": engine.python, "modelPath": str(model), "maxRunning": 4, "tp": 1}
+    spec["contextLength"] = 4000
+    spec |= {"health": {"warmup": False}, "restart": {"firstDelaySeconds": 500, "maxDelaySeconds": 500}}
+    async with running(folder, (), **lenient_timers(folder)) as cluster:
+        for core, group in enumerate("ab"):
+            own_env = engine.env | env | {"SGLANG_CPU_OMP_THREADS_BIND": str(core)}
+            await cluster.apply_groups([group], sim=(*engine.args, *FLAGS), env=own_env, pool=pool, **spec)
+        await cluster.ready("a", "b", timeout=900)
+        yield cluster
+
+
+async def count_prefilled(cluster, group):
+    (load,) = (await (await to_engine(cluster, group, "/v1/loads", method="GET")).json())["loads"]
+    return load["total_prefill_uncached_tokens"]
+
+
+async def read_counts(cluster, group):
+    """Return the tokens that its engine has `written` to the store and `reused` from there."""
+    folder = Path((await cluster.tree(group))[0].environ()["TMPDIR"], COUNTS)
+    return sum((Counter(json.loads(file.read_text())) for file in folder.glob("*.json")), Counter())
+
+
+async def check_move(cluster):
+    before = await count_prefilled(cluster, "b")
+    seen = Seen()
+    request = body(prompt_of("move", 2000), MIN_OUTPUT_TOKENS - 1)
+    stream = asyncio.create_task(watch(cluster.url, request, seen, group="a", timeout=600))
+    await until(lambda: seen.ids, 300, "the answer begins")
+    await migrate_stream(cluster.store, cluster.keys, seen.stream, to="b")
+    await stream
+    assert (len(seen.ids), seen.broken) == (MIN_OUTPUT_TOKENS - 1, [])
+    context = seen.recomputed
+    (log,) = (cluster.folder / "node/logs").glob("b-*.log")
+    found = max(map(int, re.findall(r"#cached-token: (\d+)", log.read_text())))
+    computed = await count_prefilled(cluster, "b") - before
+    print(f"the move found {found} of {context} tokens, and computed {computed}")
+    assert found >= 0.9 * context > 0 and computed <= 1.1 * context
+
+
+async def check_gap_is_filled(cluster, path):
+    """The store is away during the first turn of a conversation."""
+    prompt = prompt_of("gap", 1300)
+    before = await read_counts(cluster, "a")
+    away = path.rename(path.with_name("away"))
+    await watch(cluster.url, body(prompt[:300], 1), group="a")
+
+    async def has_grown(name, by):
+        return (await read_counts(cluster, "a"))[name] >= before[name] + by
+
+    await until(partial(has_grown, "unavailable", 1), 60, "the write fails")
+    away.rename(path)
+    for end in (600, 900, 1200):
+        await watch(cluster.url, body(prompt[:end], 1), group="a")
+    await until(partial(has_grown, "written", 1152), 60, "all turns are stored")
+    assert (await watch(cluster.url, body(prompt, 1), group="b")).cached >= 900
+
+
+async def check_crash(cluster):
+    request = body(prompt_of("crash", PROMPT_TOKENS), OUTPUT_TOKENS)
+    written_before = (await read_counts(cluster, "a"))["written"]
+    reused_before = (await read_counts(cluster, "b"))["reused"]
+    uninterrupted = asyncio.create_task(watch(cluster.url, request | {"cache_salt": "b"}, group="b", timeout=900))
+    seen = Seen()
+    processes = await cluster.tree("a")
+    stream = asyncio.create_task(watch(cluster.url, request, seen, group="a", timeout=900))
+    await until(lambda: len(seen.ids) >= KILL_AT, 600, "the answer is long")
+
+    async def has_caught_up():  # on a busy machine, checkpoints use up their share of the time
+        written = (await read_counts(cluster, "a"))["written"] - written_before
+        return written >= 0.88 * (PROMPT_TOKENS + len(seen.ids))
+
+    await until(has_caught_up, 60, "the output is stored")
+    for process in processes:
+        process.kill()
+    await stream
+    assert (seen.ids, seen.broken) == ((await uninterrupted).ids, [])
+    loaded = (await read_counts(cluster, "b"))["reused"] - reused_before
+    print(
+        f"after the crash {loaded} of {seen.recomputed} tokens were loaded; {len(set(seen.ids[KILL_AT:]))} ids differ"
+    )
+    assert loaded >= 0.85 * seen.recomputed > 0
+
+
+@pytest.mark.parametrize(
+    ("family", "page_size"), [("llama", 64), ("lfm2", 1), pytest.param("gemma3", 64, marks=pytest.mark.long)]
+)
+async def test_crash_and_move_find_the_context(tmp_path, family, page_size):
+    (path := tmp_path / "kv").mkdir()
+    async with serve_family(tmp_path, family, pool_with_store(path)) as cluster:
+        assert (await (await to_engine(cluster, "a", "/server_info", method="GET")).json())["page_size"] == page_size
+        await check_gap_is_filled(cluster, path)
+        await check_move(cluster)
+        await check_crash(cluster)
+
+
+@pytest.mark.long
+async def test_move_finds_recurrent_state_without_store(tmp_path):
+    async with serve_family(tmp_path, "lfm2", {}) as cluster:
+        await check_move(cluster)
