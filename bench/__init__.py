@@ -27,6 +27,7 @@ MODULES = {
     "serve": "bench.engine.serve",
     "serve_moves": "bench.engine.serve_moves",
     "standby": "bench.engine.standby",
+    "stored_contexts": "bench.recovery.stored_contexts",
     "targets": "bench.targets",
     "tui": "bench.cluster.tui",
     "wake_up": "bench.engine.wake_up",

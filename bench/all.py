@@ -50,6 +50,7 @@ BENCHMARKS = (
     "serve_moves",
     "wake_up",
     "conversations",
+    "stored_contexts",
 )
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late
