@@ -77,7 +77,7 @@ def free_bytes(folder: Path) -> int:
     All that is in /dev/shm together never gets more memory than remains available beside it.
     """
     disk = shutil.disk_usage(folder)
-    if folder.parent != SHARED_MEMORY:
+    if not folder.is_relative_to(SHARED_MEMORY):
         return disk.free - min(2**30, disk.total // 20)
     return min(disk.free - min(_ENGINE_SHM_BYTES, disk.total // 2), (host_memory.available_bytes() - disk.used) // 2)
 

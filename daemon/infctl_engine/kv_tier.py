@@ -39,13 +39,17 @@ _WRITE_TIMEOUTS = 10  # no request waits for a write
 
 @dataclass(frozen=True)
 class Settings:
-    """What the daemon tells an engine. `size` is in bytes; with 0, the last sweep's limit applies."""
+    """What the daemon tells an engine. `size` is in bytes; with 0, the last sweep's limit applies.
+
+    The engine has so many `replicas` or attention ranks, which all write.
+    """
 
     folder: str
     identity: str
     launch: str
     size: int
     timeout: float
+    replicas: int = 1
 
 
 class BlockFiles(Protocol):
@@ -112,7 +116,7 @@ class _Threads:
 
 
 class Tier:
-    """`prefill_cost` is what the engine would need to compute instead. So many of its ranks are `writers`.
+    """`prefill_cost` is what the engine would need to compute instead. So many ranks of its replica are `writers`.
 
     Methods take the `tokens` of one block for the metrics. A rank that is not the `first` of its replica counts none.
     Loads are timed by `load_clock`.
@@ -133,7 +137,7 @@ class Tier:
         self._settings = settings
         self._folder = Path(settings.folder)
         self._prefill_cost = prefill_cost
-        self._writers = writers
+        self._writers = writers * settings.replicas
         self._saved_seconds = 0.0  # by recent loads, compared with computing; they come in small batches
         self._is_first_rank = first
         self._reads = _Threads(settings.timeout)

@@ -9,11 +9,12 @@ from infctl.domain.model import KV_MEMORY_PATH
 from infctl.domain.routing.checkpoints import MAX_SAVED_SECONDS, TIME_SHARE
 from infctl.store.records.kv_store import folder_of
 from infctl_daemon.engine.sim.model import write_model
+from infctl_engine.kv_setup import PAGE_TOKENS
 from tests.simulation.scenario import SCALED_COSTS
 from tests.support.clients.readapi import address
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
-from tests.support.clusters.kv_store import pool_with_store, prompt_of, to_engine
+from tests.support.clusters.kv_store import STORED, blocks_in, flush, pool_with_store, prompt_of, to_engine
 from tests.support.clusters.mass_crash import crash_under_contexts
 from tests.support.monitoring.scrape import scrape
 
@@ -141,3 +142,25 @@ async def test_engine_that_keeps_nothing_is_not_prepared(tmp_path):
         await bystander
         computed = (await read_load(cluster, "b"))["total_prefill_uncached_tokens"]
         assert computed - before["total_prefill_uncached_tokens"] < 2 * TOKENS + 100
+
+
+async def test_full_attention_rank_does_not_stop_the_checkpoints_of_another(tmp_path):
+    flags = ("--attn-dp-size", "2", "--sim-decode-seconds", "0.02", "--sim-steps-per-turn", "8")
+    async with running(tmp_path, "a", sim=flags, maxRunning=4, pool=pool_with_store(tmp_path)) as cluster:
+        started = [await start(cluster, body(prompt_of(number, 30), 2200), "a") for number in range(3)]
+        await until(lambda: len(started[0][0].ids) >= 2000, 100, "the answers are long")
+        assert len(blocks_in(tmp_path)) * PAGE_TOKENS >= 0.85 * 2000
+        await asyncio.gather(*(stream for _, stream in started))
+
+
+async def test_attention_ranks_share_the_blocks_and_the_size_limit(tmp_path):
+    write_model(tmp_path / "model", context=262_144)
+    flags = (*COSTS, "--attn-dp-size", "2")
+    async with running(tmp_path, "a", sim=flags, pool=pool_with_store(tmp_path, sizeMib=2000)) as cluster:
+        await asyncio.sleep(1)
+        await watch(cluster.url, body(prompt_of("shared"), 4))
+        await flush(cluster, "a")
+        _, on_first_rank = await start(cluster, body(tokens=20), "a")
+        assert (await watch(cluster.url, body(prompt_of("shared"), 4))).cached == STORED
+        await asyncio.gather(on_first_rank, *(watch(cluster.url, body(prompt_of(n, 4000), 4)) for n in range(4)))
+        assert 1000 < sum(block.stat().st_size for block in blocks_in(tmp_path)) / 2**20 <= 2000

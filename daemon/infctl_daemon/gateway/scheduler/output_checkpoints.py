@@ -10,13 +10,14 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing.checkpoints import Allowance, is_due
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.slices import MIN_SLICE_TOKENS, MOVE_ROUND_SECONDS
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.preparation import has_only_ids
 from infctl_daemon.gateway.scheduler.slice_request import Slice, SliceSender
@@ -37,7 +38,6 @@ class OutputCheckpoints:
     sender: SliceSender
     on_freed: Callable[[], None]
     _stored: WeakKeyDictionary[Attempt, int] = field(default_factory=WeakKeyDictionary)  # tokens of its context
-    _failed: WeakSet[Attempt] = field(default_factory=WeakSet)
     _allowances: dict[str, Allowance] = field(default_factory=dict)  # by launch
     _in_flight: dict[str, tuple[Slice, float]] = field(default_factory=dict)  # by launch, with the time of its start
 
@@ -60,8 +60,7 @@ class OutputCheckpoints:
             return False
         if endpoint.role is not Role.UNIFIED or endpoint.state is not EndpointState.READY:
             return False
-        has_slot = self.table.cluster_load.load.get(launch, 0) < endpoint.max_running
-        return has_slot and self._allowances.get(launch, Allowance()).seconds_at(now) > 0
+        return self._allowances.get(launch, Allowance()).seconds_at(now) > 0
 
     def _count_stored(self, attempt: Attempt) -> int:
         return self._stored.get(attempt, attempt.stream.job.prompt_tokens + attempt.base)
@@ -73,17 +72,26 @@ class OutputCheckpoints:
         stream = attempt.stream
         if not is_due(stream.job.prompt_tokens, len(stream.tokens), self._count_unstored(attempt)):
             return False
-        return stream.state.replayable and has_only_ids(stream) and attempt not in self._failed
+        return stream.state.replayable and has_only_ids(stream) and self._has_room(attempt)
+
+    def _find_replica(self, attempt: Attempt) -> Replica:
+        routing = attempt.stream.placement.routing
+        return self.table.prefixes[attempt.launch][(routing.replica if routing else None) or 0]
+
+    def _has_room(self, attempt: Attempt) -> bool:
+        """A checkpoint needs a slot of its stream's own rank, and memory for a second copy of the output."""
+        replica = self._find_replica(attempt)
+        now = self.context.now()
+        has_slot = replica.count_requests(now) < replica.endpoint.max_running
+        return has_slot and not replica.backlog and replica.has_memory_for(len(attempt.stream.tokens), now)
 
     def _send_most_urgent(self, endpoint: Endpoint, now: float) -> None:
         due = filter(self._is_due, self.registry.attempts_on(endpoint.launch))
         if (attempt := max(due, key=self._count_unstored, default=None)) is None:
             return
         stream = attempt.stream
-        rank = stream.placement.routing.replica if stream.placement.routing else None
-        replica = self.table.prefixes[endpoint.launch][rank or 0]
-        if replica.backlog or not replica.has_memory_for(len(stream.tokens), now):  # the cache gets a second copy
-            return
+        replica = self._find_replica(attempt)
+        rank = replica.number if len(self.table.prefixes[endpoint.launch]) > 1 else None
         rate = replica.rate_at(self._count_stored(attempt)) or replica.expected_rate
         max_prefill = max(MIN_SLICE_TOKENS, int(MOVE_ROUND_SECONDS * rate))
         on_end = partial(self._on_end, attempt)
@@ -92,11 +100,9 @@ class OutputCheckpoints:
         self.table.add_foreign(endpoint.launch, 1)
 
     def _on_end(self, attempt: Attempt, request: Slice) -> None:
+        """After a failure, the next checkpoint comes at its usual time and makes up for it."""
         self._close(attempt.launch)
-        if request.failure is not None:
-            self._failed.add(attempt)
-        else:
-            self._stored[attempt] = request.end
+        self._stored[attempt] = request.end
 
     def _close(self, launch: str) -> None:
         request, sent_at = self._in_flight.pop(launch)

@@ -45,6 +45,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 # Then a stream without a worker queues in the engine, or new requests might take the memory that frees up for ever.
 MEMORY_WAIT_SECONDS = 30.0
 LOAD_RATIO = 10  # a round that has loaded so many tokens for each computed one shows the speed of the KV store
+LOAD_WAIT_STEPS = 1.5  # decode steps that such a round waits for, however much it loads
 MIN_SAMPLE_SECONDS = 0.2  # of a round; a shorter one is mostly the wait for a decode step
 SLICE_TIMEOUT_SECONDS = 60.0  # after its round is overdue; it may queue behind long prompts, or wait for KV memory
 
@@ -246,7 +247,8 @@ class PrefillQueue(StreamObserver):
         target.round = _Round(began_at=now)
         self._tokens_in_flight[target.replica.endpoint.model] -= ended.tokens
         if ended.loaded > LOAD_RATIO * ended.computed and seconds:
-            target.replica.costs.load_rate = ended.loaded / seconds
+            waits = LOAD_WAIT_STEPS * self.table.speeds.token_seconds.get(target.launch, 0.0)
+            target.replica.costs.load_rate = ended.loaded / max(seconds - waits, seconds / 2)
         elif ended.computed >= MIN_SLICE_TOKENS and seconds:
             target.rate = ended.computed / seconds
             if seconds >= MIN_SAMPLE_SECONDS and not (ended.has_attempts or ended.loaded):
@@ -347,11 +349,9 @@ class PrefillQueue(StreamObserver):
             self._end_copy(preparation, is_cached=preparation.caching is not Caching.NONE)
             return step
         load_seconds = 0.0
-        load_rate = target.replica.costs.load_rate
-        if step is Step.SLICE and preparation.is_cut and load_rate and not preparation.confirmed:
-            # The store has probably got it. Without room to compute, several contexts can load in one round.
+        if step is Step.SLICE and preparation.may_load:  # without room to compute, several can load in one round
             end = min(end, context.cached + MIN_SLICE_TOKENS)
-            load_seconds = (context.tokens - end) / load_rate
+            load_seconds = (context.tokens - end) / target.replica.costs.load_rate
         new_tokens = end - context.cached
         budget = 0 if context.source is Source.NONE else self.table.recovery_tokens(decoder.model)
         is_in_budget = fits(new_tokens, self._tokens_in_flight[decoder.model], budget)
@@ -462,13 +462,20 @@ def _estimate_rate(target: _Target, context: Context) -> float:
 def _order_of(preparation: Preparation) -> tuple[int, ...]:
     """Within a class the least work goes first, so that each context is finished before the next one begins.
 
+    Loads go before that: they are quick, and what is computed meanwhile may evict their blocks from a full store.
     New requests keep their order instead, or a long one might never start.
     """
     stream = preparation.stream
     rank, tokens_left = urgency(stream.caller.options.priority, stream.job.sampling.max_new - len(stream.tokens))
     if preparation.move.source is Source.NONE:
         return preparation.move.source, rank
-    return preparation.move.source, rank, preparation.uncached // MIN_SLICE_TOKENS, tokens_left
+    return (
+        preparation.move.source,
+        rank,
+        not preparation.may_load,
+        preparation.uncached // MIN_SLICE_TOKENS,
+        tokens_left,
+    )
 
 
 def _find_first_block(preparation: Preparation) -> int | None:

@@ -92,6 +92,11 @@ class Preparation:
         return self.move.source is Source.STALLED and len(self.stream.tokens) > self.move.committed
 
     @property
+    def may_load(self) -> bool:
+        """Whether the KV store has delivered other contexts, and has not been asked for this one."""
+        return self.is_cut and not self.confirmed and self.replica.costs.load_rate > 0
+
+    @property
     def is_copy(self) -> bool:
         return self.move.switch is None
 

@@ -63,11 +63,12 @@ class Slice:
         """The tokens that came from the KV store."""
         return int((self.cached_details or {}).get("storage") or 0)
 
-    def on_answer(self, launch: str, cached: int, details: dict[str, Any] | None) -> None:
+    def on_answer(self, launch: str, cached: int, details: dict[str, Any] | None, prompt_tokens: int | None) -> None:
         self.cached_details = details or self.cached_details
         self.found_cached = max(self.found_cached, cached)
-        if self.max_prefill and cached + self.max_prefill < self.end:
-            self.end = cached + self.max_prefill
+        end = min(cached + self.max_prefill, prompt_tokens or self.end)  # it may have found more after its cut
+        if self.max_prefill and end < self.end:
+            self.end = end
             self.was_cut = True
         self.connections.pop(launch).close(gently=True)
         if not self.connections:
@@ -93,7 +94,8 @@ class _Listener:
         if (failure := find_failure(frame)) is not None:
             self.request.fail(SliceFailure(self.launch, *failure))
         elif frame.meta is not None and frame.meta.finish_reason is not None:
-            self.request.on_answer(self.launch, frame.meta.cached_tokens or 0, frame.meta.cached_tokens_details)
+            meta = frame.meta
+            self.request.on_answer(self.launch, meta.cached_tokens or 0, meta.cached_tokens_details, meta.prompt_tokens)
 
     def on_drained(self, fast_paths: object, fd: int) -> None:
         """Do nothing: a slice has no fast path."""

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from infctl.adapters.kv_folder import FolderReport, KvFolderUnusable, sweep
-from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.model import Role
 from infctl.store.records.kv_store import MANY_TOKENS, KvUse, folder_of
 from infctl_daemon.engine import kv_store
@@ -60,7 +60,8 @@ async def arguments(context: NodeContext, launch: Launch, build: Build, warn: Ca
     if launch.name in contents:
         launch.kv_use = KvUse.UNSHARED
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
-    settings = Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout)
+    replicas = spec.dp * attention_ranks(spec.engine_args)
+    settings = Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout, replicas)
     return kv_store.arguments(spec, settings, has_older_host=launch.has_older_host)
 
 

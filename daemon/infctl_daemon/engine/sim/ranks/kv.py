@@ -111,7 +111,7 @@ class Memory:
         if self._shared:
             states = self._compute_states(request)[: request.max_cached]
             _, cached = self._match(request)
-            if loaded := self._shared.load(states, request.space, cached):
+            if loaded := self._shared.load(states, request.store_space, cached):
                 self._loads[request] = loaded
 
     def is_loading(self, request: Request) -> bool:
@@ -179,7 +179,7 @@ class Memory:
         known = self._insert(request, computed)
         if self._shared and known < computed:
             rid = "" if request.out or request.to_prefill else request.rid
-            self._shared.save(self._states[request][:computed], request.space, known, rid)
+            self._shared.save(self._states[request][:computed], request.store_space, known, rid)
 
     def release(self, request: Request) -> None:
         """Free what only this request holds. What was remembered of it stays until it is evicted."""
@@ -189,7 +189,9 @@ class Memory:
     def protect(self) -> None:
         """Have the shared store evict the prompts of running requests last."""
         if self._shared and (requests := tuple(self._device.holds)):
-            self._shared.protect((self._states[request][: len(request.ids)], request.space) for request in requests)
+            self._shared.protect(
+                (self._states[request][: len(request.ids)], request.store_space) for request in requests
+            )
 
     @property
     def used(self) -> int:

@@ -77,6 +77,7 @@ class Request:
         "sent",
         "space",
         "state",
+        "store_space",
         "stream_interval",
         "to_prefill",
         "trim",
@@ -111,7 +112,8 @@ class Request:
         self.cache_salt: str | None = params.get("cache_salt")
         self.cacheable: bool = params.get("cacheable", True)
         self.dp_rank: int = params.get("dp_rank", 0)
-        self.space: int = params["space"] ^ (params.get("dp_rank", 0) << 32)  # each rank has its own cache
+        self.store_space: int = params["space"]
+        self.space = self.store_space ^ (self.dp_rank << 32)  # each rank has its own cache, but they share the store
         self.trim = (params["skip_special"], params["no_stop_trim"])
         self._vocab = vocab
         self._decode = decode
