@@ -107,14 +107,15 @@ class Replica:
         self.missed_slices = self.missed_slices + 1 if has_missed else 0
         self.missed_at = now
 
-    def rate_at(self, depth: float, seen_rate: float = 0.0) -> float:
+    def rate_at(self, depth: float, seen_rate: float = 0.0, slowdown: float = 1.0) -> float:
         """Return the prefill rate after so many tokens; 0 if it is not known.
 
         A `seen_rate` includes the request's way. The engine's needs 1,024 tokens, and its first may include a compile.
+        The pool's curve includes other requests' prefill, so the engine's own rate is a floor for the first token.
         """
         curve = self.costs.curve
         if curve.slope:
-            return 1 / curve.seconds_per_token(depth)
+            return max(1 / slowdown, (self.rate or 0.0) * curve.first) / curve.seconds_per_token(depth)
         return max(seen_rate, self.rate or 0.0) / max(1.0, curve.guess_slowdown(depth))
 
     def note_prefilled(self, start: int, end: int) -> None:

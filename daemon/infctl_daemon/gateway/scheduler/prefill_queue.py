@@ -251,7 +251,8 @@ class PrefillQueue(StreamObserver):
             target.replica.costs.load_rate = ended.loaded / max(seconds - waits, seconds / 2)
         elif ended.computed >= MIN_SLICE_TOKENS and seconds:
             target.rate = ended.computed / seconds
-            if seconds >= MIN_SAMPLE_SECONDS and not (ended.has_attempts or ended.loaded):
+            has_other_work = ended.has_attempts or ended.loaded or self._count_gateways(target) > 1
+            if seconds >= MIN_SAMPLE_SECONDS and not has_other_work:
                 _add_sample(target, ended.computed, ended.depths / ended.computed, seconds)
             target.round_seconds = seconds
         if self.table.recovery_tokens(target.replica.endpoint.model):
@@ -454,9 +455,9 @@ def _add_sample(target: _Target, tokens: int, depth: float, seconds: float) -> N
 
 def _estimate_rate(target: _Target, context: Context) -> float:
     """Return the prefill rate in the middle of the context's next slice; 0 if it is not known."""
-    first_rate = target.replica.rate_at(context.cached, target.rate)
+    first_rate = target.replica.rate_at(context.cached, target.rate, target.slowdown)
     longest_slice = min(context.tokens - context.cached, RECOVERY_ROUND_SECONDS * first_rate)
-    return target.replica.rate_at(context.cached + longest_slice / 2, target.rate) / target.slowdown
+    return target.replica.rate_at(context.cached + longest_slice / 2, target.rate, target.slowdown)
 
 
 def _order_of(preparation: Preparation) -> tuple[int, ...]:
