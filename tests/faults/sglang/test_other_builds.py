@@ -8,7 +8,18 @@ import pytest
 import yaml
 
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl_engine import kv_running, media, penalties, prefill_rate, publish_times, replay, seeds, startup
+from infctl_engine import (
+    kv_running,
+    kv_setup,
+    media,
+    penalties,
+    prefill_cost,
+    publish_times,
+    replay,
+    seeds,
+    slices,
+    startup,
+)
 from tests.faults.sglang.test_engine_faults import START_S
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
@@ -17,7 +28,7 @@ from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1200)]
 
 ALL = {"chat", "frames", "grammar", "packed_ids", "penalties", "seed", "stop_regex"}
-MODULES = (replay, penalties, seeds, startup, media, kv_running, prefill_rate, publish_times)
+MODULES = (replay, penalties, seeds, startup, media, kv_running, kv_setup, prefill_cost, publish_times, slices)
 TARGETS = [target for module in MODULES for target in module.HOOKS]
 TARGETS.append("managers.tokenizer_manager.TokenizerManager.__init__")
 LOST_WITHOUT = {
