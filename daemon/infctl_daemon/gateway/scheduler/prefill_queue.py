@@ -46,6 +46,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 MEMORY_WAIT_SECONDS = 30.0
 LOAD_RATIO = 10  # a round that has loaded so many tokens for each computed one shows the speed of the KV store
 LOAD_WAIT_STEPS = 1.5  # decode steps that such a round waits for, however much it loads
+MAX_ROUND_OVERHEAD = 1.5  # over the engine's own recent rate, which lags one slice behind in depth
 MIN_SAMPLE_SECONDS = 0.2  # of a round; a shorter one is mostly the wait for a decode step
 SLICE_TIMEOUT_SECONDS = 60.0  # after its round is overdue; it may queue behind long prompts, or wait for KV memory
 
@@ -448,6 +449,9 @@ class PrefillQueue(StreamObserver):
 
 
 def _add_sample(target: _Target, tokens: int, depth: float, seconds: float) -> None:
+    """Leave out a round that has waited long. It would shorten the next slice, which would look slower still."""
+    if target.replica.rate and seconds > MAX_ROUND_OVERHEAD * tokens / target.replica.rate:
+        return
     curve = target.replica.costs.curve
     curve.add(tokens, depth, seconds)
     target.slowdown = max(1.0, seconds / tokens / curve.seconds_per_token(depth)) if curve.slope else 1.0
