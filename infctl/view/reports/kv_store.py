@@ -30,7 +30,7 @@ class KvFolderView(View, frozen=True, kw_only=True):
     corrupt: list[str]
     removed: dict[str, int]
     freed: int
-    limit: int
+    limit: int = 0
 
 
 class KvStoreStatusView(View, frozen=True, kw_only=True):
