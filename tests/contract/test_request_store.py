@@ -41,6 +41,13 @@ async def store(request, tmp_path_factory):
             servers = running_valkey(folder, request.param, tls=request.param != "single")
             store = (await stack.enter_async_context(servers)).connect()
         stack.push_async_callback(store.close)
+
+        async def is_connected():  # on a busy machine, the first TLS handshake can outlast a sentinel's timeout
+            with contextlib.suppress(RequestStoreUnavailable):
+                await store.get(KEYS.idem("alice", "none"))
+                return True
+
+        await until(is_connected, 60, "the store answers")
         yield store
 
 
