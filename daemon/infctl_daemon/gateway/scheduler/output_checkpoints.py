@@ -25,7 +25,7 @@ from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
 TICK_SECONDS = 0.25  # a few tokens of each stream
-TIMEOUT_SECONDS = 10.0  # then the worker has better things to do
+TIMEOUT_SECONDS = 10.0  # twice the 5 s that a CPU needs for the shortest slice; so it is stuck in a queue
 
 
 @dataclass(eq=False)

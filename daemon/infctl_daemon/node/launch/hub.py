@@ -63,7 +63,7 @@ async def resolve(context: NodeContext, repo: Repo) -> str:
 async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
     """Return the pool's commit for this id and ref, asking the hub if the pool has none yet. Raises StartFailed.
 
-    Without the store it returns the commit that it last read, or waits: resolving anew could split the pool.
+    Without the store it returns the commit that it last read, or waits: asking the hub again could split the pool.
     """
     if repo.pinned:
         return repo.ref
