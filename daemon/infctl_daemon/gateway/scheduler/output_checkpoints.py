@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from weakref import WeakKeyDictionary
 
+import structlog
+
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing.checkpoints import Allowance, is_due
 from infctl.domain.routing.pairs import Route
@@ -24,6 +26,7 @@ from infctl_daemon.gateway.scheduler.slice_request import Slice, SliceSender
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
+log = structlog.get_logger()
 TICK_SECONDS = 0.25  # a few tokens of each stream
 TIMEOUT_SECONDS = 10.0  # twice the 5 s that a CPU needs for the shortest slice; so it is stuck in a queue
 
@@ -50,8 +53,12 @@ class OutputCheckpoints:
                     self._close(launch)
             self._allowances = {launch: left for launch, left in self._allowances.items() if self.table.record(launch)}
             for endpoint in self.table.endpoints():
-                if self._may_send(endpoint, now):
-                    self._send_most_urgent(endpoint, now)
+                try:
+                    if self._may_send(endpoint, now):
+                        self._send_most_urgent(endpoint, now)
+                except Exception:  # a checkpoint only saves time, and is not worth the gateway
+                    log.exception("checkpoint.failed", launch=endpoint.launch)
+                    self._allowances[endpoint.launch] = Allowance().spend(TIMEOUT_SECONDS, now)
 
     def _may_send(self, endpoint: Endpoint, now: float) -> bool:
         launch = endpoint.launch

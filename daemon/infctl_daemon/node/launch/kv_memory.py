@@ -7,15 +7,17 @@ daemon knows its groups (R5).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from pathlib import Path
+
+import structlog
 
 from infctl.adapters.kv_folder import KvFolderUnusable, sweep
 from infctl.domain.model import KV_MEMORY_PATH
 from infctl.store.records.kv_store import folder_of
 from infctl_daemon.node.context import NodeContext
 
+log = structlog.get_logger()
 CHECK_SECONDS = 10.0  # as often as the sweeps
 REMOVE_DEADLINE = 60.0  # a million blocks
 
@@ -43,10 +45,12 @@ async def remove_unused(context: NodeContext, *, is_leaving: bool = False) -> No
         if not is_leaving and _is_used(context, mark.name):
             continue
         folder = folder_of(KV_MEMORY_PATH, context.keys.cluster, mark.name)
-        with contextlib.suppress(KvFolderUnusable, OSError):  # tried again next time
+        try:
             if os.path.lexists(folder):
                 await sweep(folder, REMOVE_DEADLINE, clean=True, drop=["*"], remove=True)
             mark.unlink()
+        except (KvFolderUnusable, OSError) as error:  # tried again next time
+            log.warning("kvstore.not_removed", folder=str(folder), why=str(error), hint="it holds memory; delete it")
 
 
 def _is_used(context: NodeContext, pool: str) -> bool:
