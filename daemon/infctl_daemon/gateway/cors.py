@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 from aiohttp import web
 
 from infctl.domain.request.events import ErrorType
@@ -16,10 +14,9 @@ EXPOSED_HEADERS = (
 
 
 def allow_origins(app: web.Application, origins: frozenset[str]) -> None:
-    """Answer preflight requests, and add CORS headers to every response that aiohttp prepares."""
+    """Add CORS headers to every response that aiohttp prepares."""
     app[ORIGINS] = origins
     if origins:
-        app.middlewares.append(_answer_preflight)
         app.on_response_prepare.append(_add_headers)
 
 
@@ -37,26 +34,18 @@ def cors_headers(request: web.Request) -> dict[str, str]:
 
 
 def is_preflight(request: web.Request) -> bool:
-    """Return whether this is a preflight that we answer. Browsers send no API key with it."""
-    return (
-        request.method == "OPTIONS"
-        and "access-control-request-method" in request.headers
-        and bool(request.app.get(ORIGINS))
-    )
+    """Browsers send no API key with a preflight."""
+    return request.method == "OPTIONS" and "access-control-request-method" in request.headers
 
 
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(cors_headers(request))
 
 
-@web.middleware
-async def _answer_preflight(
-    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-) -> web.StreamResponse:
-    if not is_preflight(request):
-        return await handler(request)
+def answer_preflight(request: web.Request) -> web.Response:
+    """Raises ClientError."""
     if "access-control-allow-origin" not in cors_headers(request):
-        message = "this origin is not in the gateway's corsOrigins"
+        message = "this origin is not allowed; add it to --cors-origins, or to corsOrigins in gateway.yaml"
         raise ClientError(ErrorType.INVALID_REQUEST, message, code="origin_not_allowed", param="origin", status=403)
     requested = request.headers.get("access-control-request-headers", "")
     headers = {

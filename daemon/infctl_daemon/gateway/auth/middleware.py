@@ -19,7 +19,7 @@ from infctl_daemon.gateway.auth.api_keys import ApiKeyStore
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal, set_principal
 from infctl_daemon.gateway.auth.rate_limit import UNBOUNDED, PrincipalUsage, RateLimiter, set_rate_limiter
 from infctl_daemon.gateway.auth.shared_usage import SharedUsage, UsageFile
-from infctl_daemon.gateway.cors import is_preflight
+from infctl_daemon.gateway.cors import answer_preflight, is_preflight
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.runtime.bearer import bearer
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
@@ -59,7 +59,9 @@ class AuthMiddleware:
     async def check(self, request: web.Request, handler: Callable[[web.Request], Any]) -> web.StreamResponse:
         self.limiter.request_received(request.protocol)
         try:
-            if request.path not in self._open_paths and not is_preflight(request):
+            if is_preflight(request):
+                return answer_preflight(request)
+            if request.path not in self._open_paths:
                 self._authenticate(request)
             response: web.StreamResponse = await handler(request)
             return response

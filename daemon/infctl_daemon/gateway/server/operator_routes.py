@@ -64,7 +64,7 @@ class OperatorRoutes:
         return await self._metrics.respond(request)
 
     async def abort(self, parse: ParseBody, request: web.Request) -> web.Response:
-        """Any client may abort its own requests. But all anonymous clients count as one."""
+        """A client may abort its own requests, and an operator anyone's. All anonymous clients count as one."""
         abort: Abort = await parse(request, partial(_decode, Abort))
         principal = principal_of(request)
         if abort.abort_all and principal == ANYONE:

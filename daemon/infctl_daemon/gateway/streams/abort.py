@@ -1,6 +1,6 @@
 """What `/abort_request` ends in one process: streams, and requests that have none yet.
 
-Clients choose their own ids, so an id means something only together with its principal.
+Clients choose their own ids, so an id means only its principal's requests. For an operator it means everyone's.
 """
 
 from __future__ import annotations

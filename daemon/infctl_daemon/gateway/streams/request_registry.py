@@ -147,13 +147,13 @@ class RequestRegistry(StreamObserver):
         return (running or streams)[0].state.phase.value
 
     def abort(self, abort: Abort, principal: Principal) -> int:
-        """Abort the principal's own requests, and count them."""
+        """Abort the principal's own requests, or anyone's for an operator, and count them."""
         count = 0
         for arrival in self.arrivals:
-            if arrival.principal == principal.name and abort.matches(arrival.rids):
+            if principal.may_access(arrival.principal) and abort.matches(arrival.rids):
                 count += arrival.abort()
         for client_request in list(self._requests.values()):
-            if client_request.principal.name == principal.name and client_request.id not in self._ended:
+            if principal.may_access(client_request.principal.name) and client_request.id not in self._ended:
                 count += client_request.abort(abort)
         return count
 

@@ -93,7 +93,7 @@ async def test_a_key_sees_only_its_models_and_no_secret(serving):
 
 @pytest.mark.parametrize(
     ("origins", "allowed", "preflight"),
-    [((), None, 401), (("https://other.example.com",), None, 403), ((PAGE,), PAGE, 204), (("*",), "*", 204)],
+    [((), None, 403), (("https://other.example.com",), None, 403), ((PAGE,), PAGE, 204), (("*",), "*", 204)],
 )
 async def test_only_configured_origins_may_read_responses(serving, origins, allowed, preflight):
     page = {"origin": PAGE}
@@ -113,6 +113,8 @@ async def test_only_configured_origins_may_read_responses(serving, origins, allo
         if allowed:
             assert responses[0].headers["access-control-allow-headers"] == "x-api-key"
             assert "x-infctl-request-id" in responses[-1].headers["access-control-expose-headers"]
+        else:
+            assert "--cors-origins" in await responses[0].text()
 
 
 def test_origins_are_spelled_as_browsers_send_them():
