@@ -27,7 +27,7 @@ class FastPathWriter(Protocol):
 
     def frame(self, ids: Sequence[int], text: str, event_id: bytes) -> bytes: ...
 
-    def passed(self, position: int, crc: int) -> None: ...
+    def passed(self, position: int, crc: int, *, has_output: bool) -> None: ...
 
 
 class SocketFastPath:
@@ -38,7 +38,8 @@ class SocketFastPath:
     """
 
     __slots__ = ("_choice", "_client_fd", "_crc", "_deltas", "_detokenizer", "_fast_paths", "_fd", "_frames",
-                 "_id_format", "_last_token_at", "_stream", "_synced", "_tokens", "_transport", "launch")  # fmt: skip
+                 "_id_format", "_last_token_at", "_stream", "_synced", "_tokens", "_transport", "_withheld",
+                 "launch")  # fmt: skip
 
     def __init__(
         self,
@@ -65,6 +66,7 @@ class SocketFastPath:
         self._crc = stream.crc
         self._last_token_at = stream.last_token_at
         self._synced = len(stream.tokens)
+        self._withheld = 0  # tokens since then for which nothing was sent
         self.launch = stream.placement.launch
         fast_paths[fd] = stream.fast_path = choice.fast_path = self
 
@@ -81,7 +83,10 @@ class SocketFastPath:
         self._last_token_at = now
         event_id = self._id_format % (len(self._tokens), self._crc)
         frame = self._choice.frame(ids, self._detokenizer.feed(ids), event_id)
-        return frame and b"%x\r\n%b\r\n" % (len(frame), frame)
+        if not frame:
+            self._withheld += len(ids)
+            return frame
+        return b"%x\r\n%b\r\n" % (len(frame), frame)
 
     def send(self, data: bytes) -> None:
         """Close if the socket does not take it all. The transport then buffers the rest, or reports the error."""
@@ -102,7 +107,8 @@ class SocketFastPath:
         if new_tokens := count - self._synced:
             self._synced = count
             self._stream.count_fast_path_tokens(new_tokens, self._crc, self._last_token_at)
-            self._choice.passed(count, self._crc)
+            self._choice.passed(count, self._crc, has_output=new_tokens > self._withheld)
+            self._withheld = 0
 
     def close(self) -> None:
         """Close and sync. Idempotent."""

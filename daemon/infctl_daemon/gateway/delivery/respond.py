@@ -24,13 +24,13 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import TERMINAL
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.cors import cors_headers
 from infctl_daemon.gateway.delivery.disconnect_queue import DisconnectQueue
+from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE, opening_of
 from infctl_daemon.gateway.delivery.event_id import EventId, fits, read_event_id
 from infctl_daemon.gateway.delivery.relay_writer import RelayWriter
 from infctl_daemon.gateway.delivery.response_snapshot import snapshot
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
-from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, UNBUFFERED, SseResponse, end_with_connection
+from infctl_daemon.gateway.delivery.sse_response import SseResponse
 from infctl_daemon.gateway.errors import ClientError, invalid, json_response
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
@@ -66,7 +66,7 @@ class Responder:
 
     def sends_ids(self, request: web.Request) -> bool:
         """Return whether the response to `request` has event ids and comments. Raises ClientError."""
-        return wants_ids(request.headers, default=self.always_ids or request.path.startswith("/v1/streams/"))
+        return wants_ids(request.headers, default=True) if self.always_ids else asks_for_ids(request)
 
     async def respond(
         self,
@@ -88,12 +88,17 @@ class Responder:
         background = client_request.batch.background
         if after is not None:
             cast("ResponsesEncoder", encoder).start_after(after)
+        if (early := request.get(EARLY_RESPONSE)) is not None:
+            early.stop()
+            if early.has_events:
+                encoder.skip_start()
         writer = ResponseWriter(
             encoder,
             replace(client_request.batch, stream=stream),
             self.keep_alive,
             self.poller,
             ids=self.sends_ids(request),
+            asks_for_ids=stream and asks_for_ids(request),
         )
         choices = [writer.join(source.id, source.job) for source in client_request.streams]
         for source, choice, position in zip(client_request.streams, choices, positions or (), strict=False):
@@ -125,6 +130,8 @@ class Responder:
         except ClientError as error:
             error.headers = headers
             error.was_admitted = True
+            if early is not None:
+                early.start()  # the request may be tried again
             raise
         finally:
             # a disconnect arrives here as a cancellation
@@ -139,6 +146,7 @@ class Responder:
         client_request = self.requests.find(target_id)
         if client_request is None or not principal.may_access(client_request.principal.name):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found", status=404)
+        _check_not_begun_as_another(request, client_request)
         if options.stream and client_request.batch.keep != client_request.batch.per_prompt:
             raise invalid("best_of cannot be streamed: use ?stream=false", "stream")
         if options.after is not None and not client_request.batch.numbered:
@@ -175,15 +183,14 @@ class Responder:
         self, request: web.Request, client_request: ClientRequest, writer: ResponseWriter, headers: dict[str, str]
     ) -> web.StreamResponse:
         """Stream the response. Raises ClientError if it fails before the headers are sent."""
-        headers = {**headers, "content-type": "text/event-stream", **UNBUFFERED}
-        response: web.StreamResponse
-        if request.version >= (1, 1):
-            has_begun = OPEN_RESPONSE in request
-            response = request[OPEN_RESPONSE] if has_begun else SseResponse(request, headers | cors_headers(request))
+        response = None
+        if (early := request.get(EARLY_RESPONSE)) is not None:
+            response = early.response
+            writer.check_at = early.due_at
+        if response is None:
+            response = SseResponse(request, headers)
+        if response.is_chunked:
             writer.expect(response)
-        else:
-            response = web.StreamResponse(headers=headers)
-            end_with_connection(request, response)
         is_complete = False
         try:
             await writer.wait_for_output(HEAD_WAIT)
@@ -199,6 +206,21 @@ class Responder:
             if writer.began_ms and self.tracer is not None:
                 self.tracer.written(client_request.streams[0], writer.began_ms, whole=is_complete)
         return response
+
+
+def asks_for_ids(request: web.Request) -> bool:
+    """Raises ClientError."""
+    return wants_ids(request.headers, default=request.path.startswith("/v1/streams/"))
+
+
+def _check_not_begun_as_another(request: web.Request, client_request: ClientRequest) -> None:
+    """While a request waited, another with its idempotency key may have started. Raises ClientError."""
+    opening = opening_of(request)
+    if opening is None or opening.request_id == client_request.id:
+        return
+    if not any(stream.error for stream in client_request.streams):  # else this one takes its place
+        message = "another request with this idempotency key came first; send it again to get that response"
+        raise ClientError(ErrorType.UNAVAILABLE, message, code="moved")
 
 
 def _unsubscribe(streams: Sequence[Stream], writer: ResponseWriter) -> None:

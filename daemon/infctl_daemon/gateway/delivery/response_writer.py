@@ -9,6 +9,7 @@ A response ends when all its streams have, or at the first error. An encoding er
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -22,6 +23,7 @@ from infctl_daemon.gateway.delivery.fast_path import SocketFastPath
 from infctl_daemon.gateway.delivery.sse_response import SseResponse
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
 from infctl_daemon.gateway.protocols.sse import (
+    BLANK,
     EVENT_ID,
     NO_EVENT_ID,
     ChoiceEncoder,
@@ -39,7 +41,6 @@ from infctl_daemon.gateway.upstream.poller import FastPath, Pieces, Poller
 HIGH_WATER: Final = 256 * 1024  # about a thousand frames, so only a client that stops reading gets there
 KEEP_ALIVE: Final = 15.0  # a quarter of the minute after which proxies commonly close a silent connection
 PING: Final = b": ping\n"  # no blank line: a separate comment block breaks the official client
-BLANK: Final = b"\n\n"  # the keep-alive without ids; parsers of lines and of blocks both skip it
 log = structlog.get_logger()
 
 
@@ -126,11 +127,11 @@ class ChoiceWriter(Subscriber):
             self._writer.on_error(error)
             return b""
 
-    def passed(self, position: int, crc: int) -> None:
+    def passed(self, position: int, crc: int, *, has_output: bool) -> None:
         """Record that the fast path has sent everything through `position`."""
         self.position = self.count = position
         self.crc = crc
-        self._writer.written += 1
+        self._writer.written += has_output
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> None:
         self.finished = (reason, matched)
@@ -206,7 +207,10 @@ class ParsedChoiceWriter(ChoiceWriter):
 
 
 class ResponseWriter:
-    """One client's response. `done` is set when it is complete, or has failed with `error`."""
+    """One client's response. `done` is set when it is complete, or has failed with `error`.
+
+    It is never silent for more than `keep_alive` seconds. `asks_for_ids`: the client knows infctl's stream format.
+    """
 
     def __init__(
         self,
@@ -216,6 +220,7 @@ class ResponseWriter:
         poller: Poller | None = None,
         *,
         ids: bool = True,
+        asks_for_ids: bool = False,
     ) -> None:
         self.encoder = encoder
         self.streaming = batch.stream
@@ -236,7 +241,10 @@ class ResponseWriter:
         self._has_pending = False
         self._wake = asyncio.Event()
         self._keep_alive = keep_alive
+        self._asks_for_ids = asks_for_ids
         self.written = 0
+        self._written_at_check = 0
+        self.check_at = math.inf  # for a silence
         self._poller = poller or Poller()
         self._parse_tasks: set[asyncio.Future[None]] = set()
 
@@ -433,32 +441,39 @@ class ResponseWriter:
         """Send what could not be written directly, then resume direct writes, until the response ends."""
         response = self._response
         assert response is not None
+        self.check_at = min(self.check_at, asyncio.get_running_loop().time() + self._keep_alive / 2)
+        self._written_at_check = self.written
         while True:
             while self._has_pending or self._queued_frames:
                 self._encode_pending()
-                frames = self._queued_frames
+                frames = b"".join(self._queued_frames)
                 self._queued_frames = []
-                await response.write(b"".join(frames))
+                self.written += bool(frames)
+                await response.write(frames)
             if self.done.is_set():
                 return
             self.direct = self._transport is not None
             self._wake.clear()
-            await self._wait_for_work()
-
-    async def _wait_for_work(self) -> None:
-        """Wait for work, sending keep-alives while the stream is idle."""
-        response = self._response
-        while not self._wake.is_set():
-            written_before = self.written
             try:
-                async with asyncio.timeout(self._keep_alive):
+                async with asyncio.timeout_at(self.check_at):
                     await self._wake.wait()
             except TimeoutError:
-                if self.choices and (fast_path := self.choices[0].fast_path) is not None:
-                    fast_path.sync()
-                if self.written == written_before and response is not None:
-                    self.close_fast_path()
-                    await response.write(self.encoder.keep_alive or (PING if self._ids else BLANK))
+                self._end_silence()
+
+    def _end_silence(self) -> None:
+        """Queue a keep-alive if nothing was sent since the last check, which is half of the longest silence ago."""
+        if self.choices and (fast_path := self.choices[0].fast_path) is not None:
+            fast_path.sync()
+        if self.written == self._written_at_check and not self.done.is_set():
+            self.close_fast_path()
+            self.catch_up()
+            running = (number for number, choice in enumerate(self.choices) if choice.finished is None)
+            event = self.encoder.keep_alive(next(running, 0), asks_for_ids=self._asks_for_ids)
+            self.enqueue(event or (PING if self._ids else BLANK))
+            self._written_at_check += 1  # the keep-alive itself
+        else:
+            self._written_at_check = self.written
+        self.check_at = asyncio.get_running_loop().time() + self._keep_alive / 2
 
     def _encode_pending(self) -> None:
         self._has_pending = False

@@ -9,7 +9,15 @@ from typing import Any, ClassVar, cast
 from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.protocols.meta_info import finish_reason, meta_info, weight_versions
-from infctl_daemon.gateway.protocols.sse import DONE, ChoiceEncoder, ParsingChoiceEncoder, ResponseEncoder, data, encode
+from infctl_daemon.gateway.protocols.sse import (
+    DONE,
+    ChoiceEncoder,
+    Opening,
+    ParsingChoiceEncoder,
+    ResponseEncoder,
+    data,
+    encode,
+)
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 
@@ -31,8 +39,9 @@ class OpenAiResponseEncoder(ResponseEncoder):
     def __init__(
         self, batch: RequestBatch, created: int, tokenizer: Tokenizer, stream: str, revision: str = ""
     ) -> None:
-        self._id = batch.rids[0] if batch.rids else self.ID_PREFIX + stream
-        self._chunk = {"id": self._id, "object": self.CHUNK_OBJECT, "created": created, "model": batch.response_model}
+        self._chunk = self._make_chunk(batch.rids[0] if batch.rids else "", stream, created, batch.response_model)
+        self._id = self._chunk["id"]
+        self.begun_choices: set[int] = set()  # clients would join two roles of a chat's choice
         self._batch = batch
         self._tokenizer = tokenizer
         self._revision = revision
@@ -41,9 +50,41 @@ class OpenAiResponseEncoder(ResponseEncoder):
     @abstractmethod
     def _choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChoiceEncoder: ...
 
+    @staticmethod
     @abstractmethod
-    def _without_text(self, fields: dict[str, Any]) -> dict[str, Any]:
+    def _without_text(fields: dict[str, Any], *, is_first: bool = False) -> dict[str, Any]:
         """Return the content of a streamed choice that has only these `fields`."""
+
+    @classmethod
+    def _make_chunk(cls, rid: str, stream: str, created: int, model: str) -> dict[str, Any]:
+        return {"id": rid or cls.ID_PREFIX + stream, "object": cls.CHUNK_OBJECT, "created": created, "model": model}
+
+    @classmethod
+    def _empty_frame(cls, chunk: dict[str, Any], number: int, *, is_first: bool) -> bytes:
+        """It has a choice, because many programs read `choices[0]` of every chunk."""
+        choice = {"index": number, **cls._without_text({}, is_first=is_first), "logprobs": None}
+        return data(chunk | {"choices": [choice | {"finish_reason": None, "matched_stop": None}]})
+
+    @classmethod
+    def early_keep_alive(cls, opening: Opening, is_first: bool) -> bytes:
+        if opening.asks_for_ids:
+            return b""
+        chunk = cls._make_chunk(opening.rid, opening.request_id, opening.created, opening.model)
+        return cls._empty_frame(chunk, 0, is_first=is_first)
+
+    def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
+        if asks_for_ids:
+            return b""  # after any chunk, infctl's SDK would not send a failed request again
+        is_first = number not in self.begun_choices
+        self.begun_choices.add(number)
+        return self._empty_frame(self._chunk, number, is_first=is_first)
+
+    def skip_start(self) -> None:
+        self.begun_choices.add(0)
+
+    def replace(self, earlier: ResponseEncoder) -> None:
+        assert isinstance(earlier, OpenAiResponseEncoder)
+        self.begun_choices = earlier.begun_choices
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChoiceEncoder:
         encoder = self._choice_encoder(number, stream, job)

@@ -29,8 +29,8 @@ from infctl_daemon.gateway.protocols.messages.response import (
     anthropic_error_event,
 )
 from infctl_daemon.gateway.protocols.responses.request import read_responses, render_responses, responses_error
-from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder, responses_error_event
-from infctl_daemon.gateway.protocols.sse import ResponseEncoder, data
+from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder, early_error_events, early_keep_alive
+from infctl_daemon.gateway.protocols.sse import Opening, ResponseEncoder, data
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
@@ -78,7 +78,8 @@ class Api:
     The relay has neither a `path` nor `parse`, since it reads the method, query and content type too.
     `native` marks SGLang's own API: the model may be omitted, and responses carry the engine's `meta_info`.
     `error_shape` replaces OpenAI's error format at `path` and below it.
-    `keep_alive` and `error_event` are for a streamed response that has no encoder yet.
+    `keep_alive` and `error_events` are for a streamed response that has no encoder yet. `keep_alive` is told whether
+    it is the first.
     """
 
     path: str
@@ -87,8 +88,8 @@ class Api:
     render: Callable[[Any, int, ServedVariant, WorkerRpc, str], Awaitable[RequestBatch]] | None = None
     native: bool = False
     error_shape: ErrorShape | None = None
-    keep_alive: bytes = b""
-    error_event: Callable[[ClientError], bytes] = lambda error: data(error.body)
+    keep_alive: Callable[[Opening, bool], bytes] = lambda opening, is_first: b""
+    error_events: Callable[[Opening, ClientError], bytes] = lambda opening, error: data(error.body)
 
 
 def _chat_encoder(info: ResponseInfo) -> ResponseEncoder:
@@ -102,7 +103,13 @@ def _chat_encoder(info: ResponseInfo) -> ResponseEncoder:
 
 # The keys are stored in prompt records.
 APIS = {
-    "chat": Api("/v1/chat/completions", lambda body, _: read_chat(body), _chat_encoder, render_batch),
+    "chat": Api(
+        "/v1/chat/completions",
+        lambda body, _: read_chat(body),
+        _chat_encoder,
+        render_batch,
+        keep_alive=ChatResponseEncoder.early_keep_alive,
+    ),
     "completion": Api(
         "/v1/completions",
         lambda body, _: read_completion(body),
@@ -110,6 +117,7 @@ APIS = {
             info.batch, info.created, info.served.tokenizer, info.request_id, info.served.record.revision
         ),
         render_completion,
+        keep_alive=CompletionResponseEncoder.early_keep_alive,
     ),
     "responses": Api(
         "/v1/responses",
@@ -117,7 +125,8 @@ APIS = {
         lambda info: ResponsesEncoder(info.batch, info.created, info.served, info.request_id, info.parser),
         render_responses,
         error_shape=responses_error,
-        error_event=responses_error_event,
+        keep_alive=early_keep_alive,
+        error_events=early_error_events,
     ),
     "messages": Api(
         "/v1/messages",
@@ -125,8 +134,8 @@ APIS = {
         lambda info: MessagesResponseEncoder(info.batch, info.request_id, info.parser),
         render_messages,
         error_shape=anthropic_error,
-        keep_alive=PING,
-        error_event=anthropic_error_event,
+        keep_alive=lambda opening, is_first: PING,
+        error_events=lambda opening, error: anthropic_error_event(error),
     ),
     "generate": Api(
         "/generate",

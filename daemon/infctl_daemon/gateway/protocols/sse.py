@@ -10,7 +10,7 @@ and blank ones, because some clients parse every other line as JSON.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -20,6 +20,7 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 
 encode: Final = msgspec.json.Encoder().encode
 DONE: Final = b"data: [DONE]\n\n"
+BLANK: Final = b"\n\n"  # a keep-alive that parsers of lines and of blocks both skip
 EVENT_ID: Final = b"id: %d-%08x\n\n"  # event id of a single-choice response: position and digest
 NO_EVENT_ID: Final = b"%.0a%.0a\n"  # takes the same arguments, and prints only the blank line that ends the frame
 
@@ -37,6 +38,21 @@ def data(body: Any) -> bytes:
 def event(name: str, /, **fields: Any) -> bytes:
     """Encode a named event, whose data repeats the name as its `type`."""
     return b"event: %s\n" % name.encode() + data({"type": name, **fields})
+
+
+class Opening(NamedTuple):
+    """What is known of a response before its request is prepared. `created` is in epoch seconds.
+
+    `rid` is the client's own id, and `echo` has the fields that the Responses API repeats. `asks_for_ids`: the client
+    knows infctl's stream format.
+    """
+
+    request_id: str
+    created: int = 0
+    model: str = ""
+    rid: str = ""
+    echo: dict[str, Any] | None = None
+    asks_for_ids: bool = False
 
 
 class ChoiceEncoder(Protocol):
@@ -71,13 +87,23 @@ class ParsingChoiceEncoder(ChoiceEncoder, Protocol):
 class ResponseEncoder(Protocol):
     """Encodes one response: creates its choice encoders and adds the fields that they share."""
 
-    keep_alive: bytes = b""  # an event to send during a silence, if the API has one
     shows_abort: bool = False  # the API has the finish reason `abort`
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChoiceEncoder: ...
 
     def replace(self, earlier: ResponseEncoder) -> None:
         """Take over from an encoder that has had no token yet, because the request moved to another variant."""
+        return None
+
+    def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
+        """Return an event that changes no answer, or b"" if the API has none. The choice `number` has not finished.
+
+        Some clients time out unless their parser yields events, whatever else arrives.
+        """
+        return b""
+
+    def skip_start(self) -> None:
+        """Leave out what the first keep-alive has sent before there was an encoder. Call it before `choice_encoder`."""
         return None
 
     def final_frames(self, usage: Usage) -> bytes:

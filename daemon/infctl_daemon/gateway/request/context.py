@@ -19,7 +19,7 @@ from infctl_daemon.gateway.request.options import RequestOptions, read_options
 BODY = web.RequestKey("body", bytes)
 # set for a request that has waited for a launch
 DEADLINE_START = web.RequestKey("deadline_start", float)
-REQUEST_ID = web.RequestKey("request_id", str)
+REQUEST_ID = web.RequestKey("request_id", str)  # from when a keep-alive or a key names it until it has streams
 
 
 @value

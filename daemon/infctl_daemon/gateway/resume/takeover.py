@@ -33,8 +33,8 @@ from infctl.store.stamp import now_text
 from infctl.store.stream_lookup import read_patiently
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE
 from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions
-from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.budget import BudgetExceeded
 from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord
@@ -113,8 +113,10 @@ class Takeover:
         for _ in range(MAX_RELAY_TRIES):
             if (owner := await self.owner_of(request_id, principal)) is None:
                 return await self._responder.reconnect(request, request_id, principal, options)
-            if OPEN_RESPONSE in request:
-                break  # another gateway took it during our wait for a launch, and a relay sends its own headers
+            if (early := request.get(EARLY_RESPONSE)) is not None:
+                if early.response is not None:
+                    break  # another gateway took it during our wait, and a relay sends its own headers
+                early.stop()
             try:
                 return await self._peers.relay(request, owner, request_id, principal, options)
             except aiohttp.ClientError as error:

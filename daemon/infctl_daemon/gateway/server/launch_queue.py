@@ -1,21 +1,18 @@
 """Holds new requests and takeovers while their model has no worker and a launch is on its way (ADR 23).
 
 A request that lost its workers while it was prepared also waits here, whether or not its pool waits for launches.
-They wait unprepared, because only an engine can render a chat. Invariants: the queue holds no more than the launch will
-admit; a streaming client is never left in silence for longer than the keep-alive interval.
+They wait unprepared, because only an engine can render a chat. Invariant: the queue holds no more than the launch will
+admit.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import sys
 from dataclasses import dataclass, field
 
-import structlog
 from aiohttp import web
-from aiohttp.typedefs import Handler
 
 from infctl.domain.ids import request_of
 from infctl.domain.request.events import ErrorType
@@ -23,25 +20,21 @@ from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.routing.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.shedding import Excess, choose_to_shed
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.cors import cors_headers
-from infctl_daemon.gateway.delivery.response_writer import BLANK
-from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, UNBUFFERED, SseResponse
-from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
-from infctl_daemon.gateway.protocols.registry import APIS
-from infctl_daemon.gateway.request.context import BODY, REQUEST_ID, context_of
+from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE, EarlyResponse
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.sse import Opening
+from infctl_daemon.gateway.request.context import BODY, context_of
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
-log = structlog.get_logger()
 POLL_SECONDS = 0.1  # negligible beside the launch that requests wait for
 UNKNOWN_SECONDS = 30.0  # as long as a stream looks for a replacement
 BYTES_PER_TOKEN = 4  # typical of English text
 _REPLACEMENT = Forecast(
     Prospect.UNKNOWN, "its workers were lost, and none has replaced them", max_wait=math.inf, capacity=sys.maxsize
 )
-_API_BY_PATH = {api.path: api for api in APIS.values()}
 
 
 @dataclass(slots=True)
@@ -73,23 +66,25 @@ class LaunchQueue:
         """Wait until the model has a worker. `lost_at`: when the request lost its own. Raises ClientError."""
         caller = context_of(request)
         now = self.context.now()
-        is_new = BODY in request  # otherwise a reconnect
         tokens = len(request.get(BODY, b"")) // BYTES_PER_TOKEN
         waiter = Waiter(caller.tenant, choices, tokens, max(1, tokens), now)
-        # with an idempotency key, the response and its headers may turn out to be another request's
-        sends_keep_alives = stream and not (is_new and caller.options.key) and request.version >= (1, 1)
         entry = _Entry(asyncio.get_running_loop().create_future(), deadline, lost_at or now, lost_at is not None)
         self._join(model, waiter, entry)
         try:
-            if sends_keep_alives and not is_new:
-                await _send_keep_alive(request, self.context)  # the SDK waits only 10 s for these headers
-            while not (await asyncio.wait([entry.result], timeout=self.keep_alive))[0]:
-                if sends_keep_alives:
-                    await _send_keep_alive(request, self.context)
+            if stream and EARLY_RESPONSE not in request:
+                self._answer_reconnect(request)
+            await asyncio.wait([entry.result])  # unlike `await`, it leaves the future alone when cancelled
         finally:
             self._release(model, waiter, None)
         if (refusal := entry.result.result()) is not None:
             raise refusal
+
+    def _answer_reconnect(self, request: web.Request) -> None:
+        """Begin the response at once, because the SDK waits only 10 s for its headers."""
+        stored_id = request.match_info["id"]
+        opening = Opening(request_of(stored_id) or stored_id)
+        early = request[EARLY_RESPONSE] = EarlyResponse(request, self.keep_alive, None, lambda: opening)
+        early.send()
 
     def _join(self, model: str, waiter: Waiter, entry: _Entry) -> None:
         """Raises ClientError if the request may not wait."""
@@ -170,37 +165,3 @@ class LaunchQueue:
 def _unavailable_error(model: str, reason: str, forecast: Forecast) -> ClientError:
     message = f"no ready group serves {model} now; {reason}"
     return ClientError(ErrorType.UNAVAILABLE, message, retry_after=forecast.seconds_left)
-
-
-async def _send_keep_alive(request: web.Request, context: GatewayContext) -> None:
-    """The first one begins the response. Raises ConnectionError."""
-    if OPEN_RESPONSE not in request:
-        stored_id = request.match_info.get("id", "")
-        request[REQUEST_ID] = request_of(stored_id) or stored_id or context.make_request_id()
-        headers = {"x-infctl-request-id": request[REQUEST_ID], "content-type": "text/event-stream", **UNBUFFERED}
-        request[OPEN_RESPONSE] = SseResponse(request, headers | cors_headers(request))
-        await request[OPEN_RESPONSE].prepare(request)
-    api = _API_BY_PATH.get(request.path)
-    await request[OPEN_RESPONSE].write(api.keep_alive if api and api.keep_alive else BLANK)
-
-
-@web.middleware
-async def errors_as_events(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Send an error as an event if the response began while the request waited."""
-    try:
-        return await handler(request)
-    except Exception as error:
-        if OPEN_RESPONSE not in request:
-            raise
-        response: SseResponse = request[OPEN_RESPONSE]
-        if not isinstance(error, ClientError | ConnectionError):
-            log.exception("request.failed", path=request.path)
-        if request.path not in _API_BY_PATH:
-            # After a reconnect, an error event would mean that the stream has ended. The next try gets a status.
-            if request.transport is not None:
-                request.transport.abort()
-            return response
-        failure = error if isinstance(error, ClientError) else ClientError(ErrorType.INTERNAL, INTERNAL_ERROR)
-        with contextlib.suppress(ConnectionError):
-            await response.write_eof(_API_BY_PATH[request.path].error_event(failure))
-        return response

@@ -16,6 +16,7 @@ from infctl.domain.model import Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.early_response import opening_of
 from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError, invalid
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
@@ -88,6 +89,12 @@ class Pipeline:
                 request[OTHER_VARIANTS] = variants
             raise
 
+    def reserve_id(self, request: web.Request, caller: RequestContext) -> str:
+        """Return the id that the request's streams will have."""
+        if (request_id := request.get(REQUEST_ID)) is None:
+            request_id = request[REQUEST_ID] = self.idempotency.make_request_id(request, caller)
+        return request_id
+
     def _make_variants(
         self, request: web.Request, api: str, parsed: ParsedRequest, target: ResolvedModel
     ) -> PreparedVariants:
@@ -128,7 +135,7 @@ class Pipeline:
     ) -> web.StreamResponse:
         """Admit the request, start it and respond; or respond from an earlier one with the same idempotency key."""
         caller = prepared.caller
-        request_id = self.idempotency.make_request_id(request, caller)
+        request_id = self.reserve_id(request, caller)
         self._check_journal(prepared)
         restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
         binding = None
@@ -150,8 +157,9 @@ class Pipeline:
             if binding is not None:
                 self.idempotency.release(binding)
             raise
-        request_id = request.pop(REQUEST_ID, request_id)
-        created = int(time.time())
+        del request[REQUEST_ID]
+        opening = opening_of(request)
+        created = opening.created if opening else int(time.time())
         streams = self._start_streams(request_id, created, prepared, caller, mode)
         try:
             client_request = ClientRequest(

@@ -17,8 +17,8 @@ from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.auth.rate_limit import RequestSize, rate_limiter_of
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.cors import is_preflight
-from infctl_daemon.gateway.delivery.respond import resume_options
+from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE, EarlyResponse, errors_as_events
+from infctl_daemon.gateway.delivery.respond import asks_for_ids, resume_options
 from infctl_daemon.gateway.errors import ERROR_SHAPES, ClientError, json_response, not_served, typed_errors
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
@@ -27,7 +27,8 @@ from infctl_daemon.gateway.protocols.messages.request import read_count_tokens
 from infctl_daemon.gateway.protocols.refused_fields import NeedsRelay
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest
 from infctl_daemon.gateway.protocols.relay import FORM, read_relayed
-from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
+from infctl_daemon.gateway.protocols.responses.request import ResponsesBody, ResponsesRequest
+from infctl_daemon.gateway.protocols.sse import Opening
 from infctl_daemon.gateway.protocols.tokenize import detokenize, read_detokenize, read_tokenize, tokenize
 from infctl_daemon.gateway.request.context import BODY, context_of
 from infctl_daemon.gateway.request.generation import RequestBatch
@@ -40,7 +41,6 @@ from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS
 from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.server.launch_queue import errors_as_events
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.model_routes import ModelRoutes
 from infctl_daemon.gateway.server.operator_routes import OperatorRoutes
@@ -135,7 +135,7 @@ class ClientRoutes:
     async def _relay(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if IS_RELAYED in request:
             return await self.generate(RELAY, request)
-        if _is_unknown(request) and not is_preflight(request):
+        if _is_unknown(request):
             if self.table.models() and not (self.table.endpoints() or self.table.known_routes):
                 raise ClientError(ErrorType.UNAVAILABLE, "no engine has listed its routes yet; try again later")
             raise not_served(_route_of(request), NOT_LISTED, code="invalid_request")  # as released for unknown paths
@@ -177,6 +177,11 @@ class ClientRoutes:
         try:
             if isinstance(parsed, ResponsesBody):
                 parsed = await self.responses.translate(parsed, principal_of(request))
+            if parsed.stream:
+                make_opening = partial(self._make_opening, request, parsed, target, rids)
+                early = EarlyResponse(request, self.pipeline.responder.keep_alive, APIS[name], make_opening)
+                request[EARLY_RESPONSE] = early
+                early.start()
             respond = partial(self.pipeline.serve, request, name, self._with_images(parsed))
             return await self.retries.serve(
                 request, target, respond, stream=parsed.stream, choices=size.choices, max_tokens=size.max_new
@@ -184,6 +189,18 @@ class ClientRoutes:
         finally:
             self.pipeline.requests.arrivals.remove(arrival)
             rate_limiter.end_preparing()
+
+    def _make_opening(
+        self, request: web.Request, parsed: ParsedRequest, target: ResolvedModel, rids: list[str]
+    ) -> Opening:
+        return Opening(
+            request_id=self.pipeline.reserve_id(request, context_of(request)),
+            created=int(time.time()),
+            model=target.requested or target.model,
+            rid=rids[0] if rids else "",
+            echo=parsed.options.echo if isinstance(parsed, ResponsesRequest) else None,
+            asks_for_ids=asks_for_ids(request),
+        )
 
     async def count_tokens(self, request: web.Request) -> web.StreamResponse:
         """Count the prompt of a `/v1/messages` request, as a worker renders it."""

@@ -294,18 +294,12 @@ async def test_full_socket_keeps_order_and_reopens(length):
 async def test_only_a_sent_keep_alive_closes_the_fast_path():
     async with open_relay() as relay:
         fast_path = relay.stream.fast_path
-        pinged = asyncio.Queue()
-        relay.answer._keep_alive = 0
-        relay.answer._response = SimpleNamespace(write=lambda ping: pinged.put(relay.stream.fast_path))
-        relay.answer._wake.clear()
-        waiting = asyncio.create_task(relay.answer._wait_for_work())
         for _ in range(20):
             assert fast_path.take(relay.next([70]), 0.0)
-            await asyncio.sleep(0)
-        assert pinged.empty() and relay.stream.fast_path is fast_path
-        assert await asyncio.wait_for(pinged.get(), 20) is None
-        relay.answer._wake.set()
-        await waiting
+            relay.answer._end_silence()
+        assert relay.stream.fast_path is fast_path
+        relay.answer._end_silence()
+        assert relay.stream.fast_path is None
 
 
 async def test_reused_descriptor_gets_no_output():

@@ -16,7 +16,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.delivery.respond import Responder
-from infctl_daemon.gateway.delivery.response_writer import HIGH_WATER, PING, ResponseWriter
+from infctl_daemon.gateway.delivery.response_writer import HIGH_WATER, ResponseWriter
 from infctl_daemon.gateway.protocols.completions.response import CompletionResponseEncoder
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.logprobs import Logprobs
@@ -243,9 +243,8 @@ async def test_keep_alive_is_sent_only_when_idle() -> None:
     for n in range(1, 50):
         answer.choices[0].tokens([n], "x", n, 0, "")
         await asyncio.sleep(0.02)
-    assert PING not in transport.sent
-    await until(lambda: PING in transport.sent, 20, "a sign of life")
-    assert not PING.endswith(b"\n\n")
+    assert b'"text":""' not in b"".join(transport.sent)
+    await until(lambda: b'"text":""' in b"".join(transport.sent), 20, "a sign of life")
     follow.cancel()
 
 

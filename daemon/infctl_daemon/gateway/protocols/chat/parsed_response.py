@@ -44,6 +44,7 @@ class ParsedChatResponseEncoder(ChatResponseEncoder):
         return ParsedChatChoiceEncoder(
             self._chunk,
             number,
+            self.begun_choices,
             self._parser(stream, job),
             token_ids=self._batch.token_ids,
             logprobs=self._logprobs_for(job),
@@ -57,12 +58,13 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
         self,
         chunk: dict[str, Any],
         number: int,
+        begun_choices: set[int],
         parser: ChoiceParser,
         *,
         token_ids: bool,
         logprobs: ChatLogprobsEncoder | None,
     ) -> None:
-        super().__init__(chunk, number, token_ids=token_ids, logprobs=logprobs)
+        super().__init__(chunk, number, begun_choices, token_ids=token_ids, logprobs=logprobs)
         self._parser = parser
         self._calls = 0
 

@@ -15,6 +15,7 @@ from infctl_daemon.gateway.tokenizer.byte_vocab import bytes_of
 
 # As in SGLang, `reasoning_content` is always there: OpenAI's client has that attribute only if the key is present.
 NO_TEXT: dict[str, Any] = {"reasoning_content": None}
+_FIRST_DELTA = {"role": "assistant", "content": "", **NO_TEXT}
 
 
 class ChatResponseEncoder(OpenAiResponseEncoder):
@@ -23,10 +24,13 @@ class ChatResponseEncoder(OpenAiResponseEncoder):
     CHUNK_OBJECT = "chat.completion.chunk"
 
     def _choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChatChoiceEncoder:
-        return ChatChoiceEncoder(self._chunk, number, token_ids=self._batch.token_ids, logprobs=self._logprobs_for(job))
+        return ChatChoiceEncoder(
+            self._chunk, number, self.begun_choices, token_ids=self._batch.token_ids, logprobs=self._logprobs_for(job)
+        )
 
-    def _without_text(self, fields: dict[str, Any]) -> dict[str, Any]:
-        return {"delta": {**NO_TEXT, **fields}}
+    @staticmethod
+    def _without_text(fields: dict[str, Any], *, is_first: bool = False) -> dict[str, Any]:
+        return {"delta": {**(_FIRST_DELTA if is_first else NO_TEXT), **fields}}
 
     def _logprobs_for(self, job: GenerationJob) -> ChatLogprobsEncoder | None:
         if self._batch.top_logprobs is None or job.logprobs is None:
@@ -35,11 +39,18 @@ class ChatResponseEncoder(OpenAiResponseEncoder):
 
 
 class ChatChoiceEncoder:
-    """Encodes one choice."""
+    """Encodes one choice. `begun_choices` have had their role, perhaps in a keep-alive."""
 
     def __init__(
-        self, chunk: dict[str, Any], number: int, *, token_ids: bool, logprobs: ChatLogprobsEncoder | None = None
+        self,
+        chunk: dict[str, Any],
+        number: int,
+        begun_choices: set[int],
+        *,
+        token_ids: bool,
+        logprobs: ChatLogprobsEncoder | None = None,
     ) -> None:
+        self._begun_choices = begun_choices
         self._chunk = chunk
         self._number = number
         self._token_ids = token_ids
@@ -64,7 +75,10 @@ class ChatChoiceEncoder:
 
     def _begin(self) -> bytes:
         self._begun = True
-        return self._opening + encode({"role": "assistant", "content": "", **NO_TEXT}) + self._tail + b"\n"
+        if self._number in self._begun_choices:
+            return b""
+        self._begun_choices.add(self._number)
+        return self._opening + encode(_FIRST_DELTA) + self._tail + b"\n"
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
         begin = b"" if self._begun else self._begin()

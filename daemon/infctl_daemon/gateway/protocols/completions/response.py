@@ -29,7 +29,8 @@ class CompletionResponseEncoder(OpenAiResponseEncoder):
             logprobs=_Logprobs(self._tokenizer, job, batch) if batch.top_logprobs is not None else None,
         )
 
-    def _without_text(self, fields: dict[str, Any]) -> dict[str, Any]:
+    @staticmethod
+    def _without_text(fields: dict[str, Any], *, is_first: bool = False) -> dict[str, Any]:
         return {"text": "", **fields}
 
 

@@ -53,7 +53,6 @@ def anthropic_error(error: ClientError) -> dict[str, Any]:
 class MessagesResponseEncoder(ResponseEncoder):
     """Encodes one response, which has a single choice. `parser` returns the parser for a stream."""
 
-    keep_alive = PING
     _blocks: BlockEncoder
     _job: GenerationJob
 
@@ -74,6 +73,9 @@ class MessagesResponseEncoder(ResponseEncoder):
         self._blocks = BlockEncoder(self._parser(stream, job), start)
         self._job = job
         return self._blocks
+
+    def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
+        return PING
 
     def final_frames(self, usage: Usage) -> bytes:
         return event("message_delta", delta=self._stop_fields(), usage=_usage(usage)) + event("message_stop")

@@ -18,7 +18,7 @@ from infctl_daemon.gateway.protocols.chat.response import ChatLogprobsEncoder
 from infctl_daemon.gateway.protocols.responses.ids import item_id, response_id
 from infctl_daemon.gateway.protocols.responses.items import pack_reasoning
 from infctl_daemon.gateway.protocols.responses.tools import custom_input
-from infctl_daemon.gateway.protocols.sse import ResponseEncoder, encode, event
+from infctl_daemon.gateway.protocols.sse import Opening, ResponseEncoder, encode, event
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
@@ -32,6 +32,7 @@ _PART_EVENTS = {
     "reasoning_text": ("response.content_part", "response.reasoning_text", "content_index"),
     "summary_text": ("response.reasoning_summary_part", "response.reasoning_summary_text", "summary_index"),
 }
+_START_EVENTS = ("response.created", "response.in_progress")
 
 
 class ResponsesEncoder(ResponseEncoder):
@@ -51,19 +52,7 @@ class ResponsesEncoder(ResponseEncoder):
         self._served = served
         self._parser = parser
         self._after = -1
-        self.running = {
-            "id": response_id(request),
-            "object": "response",
-            "created_at": created,
-            "completed_at": None,  # no journal has that time, and every gateway must encode the same events
-            "model": batch.response_model,
-            "status": "in_progress",
-            "output": [],
-            "error": None,
-            "incomplete_details": None,
-            "usage": None,
-            **self._options.echo,
-        }
+        self.running = _running_response(Opening(request, created, batch.response_model, echo=self._options.echo))
 
     @property
     def last_event(self) -> int:
@@ -77,6 +66,16 @@ class ResponsesEncoder(ResponseEncoder):
     def replace(self, earlier: ResponseEncoder) -> None:
         assert isinstance(earlier, ResponsesEncoder)
         self._after = earlier.last_event
+
+    def skip_start(self) -> None:
+        self._after = max(self._after, len(_START_EVENTS) - 1)
+
+    def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
+        """It repeats the last event's number. It has the output so far, with which OpenAI's Node client goes on."""
+        if start := self._items.start():
+            return start
+        response = self.running | {"output": self._items.output_so_far()}
+        return event("response.in_progress", response=response, sequence_number=self.last_event)
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ItemsEncoder:
         self._job = job
@@ -115,9 +114,34 @@ class ResponsesEncoder(ResponseEncoder):
         return response
 
 
-def responses_error_event(error: ClientError) -> bytes:
-    """Return the only event of a request that failed before it had a response."""
-    return event("error", **_error_fields(error), sequence_number=0)
+def _running_response(opening: Opening) -> dict[str, Any]:
+    return {
+        "id": response_id(opening.request_id),
+        "object": "response",
+        "created_at": opening.created,
+        "completed_at": None,  # no journal has that time, and every gateway must encode the same events
+        "model": opening.model,
+        "status": "in_progress",
+        "output": [],
+        "error": None,
+        "incomplete_details": None,
+        "usage": None,
+        **(opening.echo or {}),
+    }
+
+
+def early_keep_alive(opening: Opening, is_first: bool) -> bytes:
+    response = _running_response(opening)
+    events = [event(name, response=response, sequence_number=number) for number, name in enumerate(_START_EVENTS)]
+    return b"".join(events) if is_first else events[-1]
+
+
+def early_error_events(opening: Opening, error: ClientError) -> bytes:
+    """End a response that has had only keep-alives."""
+    number = len(_START_EVENTS)
+    response = _running_response(opening) | failure(error.error, error.message)
+    failed = event("response.failed", response=response, sequence_number=number + 1)
+    return event("error", **_error_fields(error), sequence_number=number) + failed
 
 
 def _error_fields(error: ClientError) -> dict[str, Any]:
@@ -170,6 +194,14 @@ class ItemsEncoder(PartsEncoder):
     def output(self) -> list[Item]:
         return [self._build_item(part, self._status(part, is_last=part is self.parts[-1])) for part in self.parts]
 
+    def output_so_far(self) -> list[Item]:
+        items = [self._build_item(part, self._status(part, is_last=False)) for part in self.parts]
+        if items and self.finished is None:
+            items[-1]["status"] = "in_progress"
+            if "input" in items[-1]:
+                items[-1]["input"] = ""  # it is sent in one piece at its end
+        return items
+
     def event(self, name: str, /, **fields: Any) -> bytes:
         self.sequence_number += 1
         if self.sequence_number <= self._after:
@@ -189,7 +221,7 @@ class ItemsEncoder(PartsEncoder):
         return {"ids": ids}
 
     def on_start(self) -> bytes:
-        return b"".join(self.event(f"response.{name}", response=self._running) for name in ("created", "in_progress"))
+        return b"".join(self.event(name, response=self._running) for name in _START_EVENTS)
 
     def on_idle(self) -> bytes:
         return b""
