@@ -11,7 +11,7 @@ from typing import Any
 import structlog
 
 from infctl.domain.errors import Conflict, NotReady
-from infctl.domain.model import Limits
+from infctl.domain.model import EndpointState, Limits
 from infctl.domain.routing.admission import AdmissionLimits
 from infctl.ports.store import Store
 from infctl_daemon.gateway.cli import GatewaySettings
@@ -71,12 +71,15 @@ class Gateway(Components):
         setattr(context, {"--listen": "url", "--peer": "peer", "--admin": "admin"}[flag], url)
 
     async def warm_up(self, routable: int) -> None:
-        """Wait until we can serve as well as a predecessor that routes to `routable` groups. Raises NotReady."""
+        """Wait until we can serve as well as a predecessor that routes to `routable` groups. Raises NotReady.
+
+        With 0, wait for whatever the table has.
+        """
         leases = (self.own_lease, self._live_lease, self.expiring_lease)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TABLE_WAIT if routable else ROUTES_WAIT) as deadline:
+            async with asyncio.timeout(TABLE_WAIT) as deadline:
                 await self.table.ready.wait()
-                while routable and not self.table.endpoints():  # noqa: ASYNC110
+                while (routable or self._expects_routes()) and not self.table.endpoints():  # noqa: ASYNC110
                     await asyncio.sleep(0.05)  # a large tokenizer may still be loading
                 deadline.reschedule(self.context.now() + ROUTES_WAIT)
                 while len(self.table.endpoints()) < routable or not all(lease.current() for lease in leases):  # noqa: ASYNC110
@@ -86,10 +89,13 @@ class Gateway(Components):
             message = f"no routing table after {TABLE_WAIT:g} s, so the running gateway keeps its ports"
             raise NotReady(message, hint="check the etcd endpoints and certificates")
 
-    async def open(self, predecessor: Predecessor | None = None) -> None:
-        """Start listening, on the predecessor's sockets where it has them. Raises Conflict if a port is taken."""
+    def _expects_routes(self) -> bool:
+        return any(record.state == EndpointState.READY for record in self.table.records())
+
+    async def open(self, predecessor: Predecessor | None = None, kept: Sequence[socket.socket] = ()) -> None:
+        """Listen, on the predecessor's sockets or `kept` ones for clients. Raises Conflict if a port is taken."""
         addresses = {flag: address for flag, (_, address) in self._ports.items()}
-        await open_ports(addresses, predecessor, self.context.name, self._listen, self.set_drained)
+        await open_ports(addresses, predecessor, self.context.name, self._listen, self.set_drained, kept)
         self._opened.set()
         log_listening(self.settings, self.context.url, self.context.admin)
 
@@ -100,6 +106,9 @@ class Gateway(Components):
         await self._listen("--peer", Address(*self.settings.peer), peer)
         await self._client_port.serve_passed(connections)
         self._opened.set()
+
+    def list_client_descriptors(self) -> list[int]:
+        return self._client_port.descriptors
 
     def offer(self) -> tuple[Offer, list[int]]:
         """Return what a successor may take: the sockets of every fixed port."""
@@ -157,7 +166,7 @@ class Gateway(Components):
             self._engine_tls, self.kv_feeds, self.response_store, self.response_store.lease,
             *{self.budget, self._etcd_budget},
             self.renewal, self.detector.pairs, self._stragglers, self._valkey, self.migrator,
-            self._turns, self._conversation_moves, self._checkpoints,
+            self._turns, self._conversation_moves, self._checkpoints, self._queue_watch,
         )  # fmt: skip
         once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
         return [

@@ -1,6 +1,7 @@
 """`infctl-gateway`: the start, signals and exit of a gateway process.
 
 It listens at once and keeps retrying etcd; `/ready` returns 200 once the routing table is loaded and a group is ready.
+On a port that was kept open for it, clients can wait, so it first loads that table (`kept_port`).
 SIGTERM and SIGINT start a graceful shutdown, and SIGHUP reloads the settings that can change while it runs. A
 process that is replaced by a new one finishes its streams and exits (`handover`).
 """
@@ -12,6 +13,7 @@ import asyncio
 import contextlib
 import faulthandler
 import os
+import socket
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -20,7 +22,7 @@ import structlog
 import uvloop
 
 from infctl.domain.errors import InfctlError
-from infctl_daemon.gateway import handover
+from infctl_daemon.gateway import handover, kept_port
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.cli import HANDOVER_SOCKET, GatewaySettings, add_options, find_settings, read_arguments
 from infctl_daemon.gateway.parent import fork
@@ -44,14 +46,17 @@ def main(argv: Sequence[str] | None = None) -> int:
             args = args[1:]
     arguments = read_arguments(args)
     notify = Notifier.from_environment()
-    parent = fork() if os.environ.get(HANDOVER_SOCKET) else None
+    kept = kept_port.take_sockets()
+    if kept:
+        notify.drop_sockets()
+    parent = fork(kept) if os.environ.get(HANDOVER_SOCKET) else None
     # if the watchdog aborts us (SIGABRT), the log shows where the loop was stuck
     faulthandler.enable()
     logging.configure(arguments.log_level or "info")
     try:
         # uvloop costs about 10 % less CPU per token than asyncio's loop
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_run(arguments, notify, find_settings(arguments), parent))
+            runner.run(_run(arguments, notify, find_settings(arguments), parent, kept))
     except InfctlError as error:
         return print_error(error)
     return 0
@@ -78,7 +83,13 @@ def _check_config(args: Sequence[str]) -> int:
         return print_error(error)
 
 
-async def _run(arguments: argparse.Namespace, notify: Notifier, settings: GatewaySettings, parent: int | None) -> None:
+async def _run(
+    arguments: argparse.Namespace,
+    notify: Notifier,
+    settings: GatewaySettings,
+    parent: int | None,
+    kept: list[socket.socket],
+) -> None:
     """`parent` becomes readable when the unit's main process has exited."""
     loop = asyncio.get_running_loop()
     restarting = asyncio.Event()
@@ -95,7 +106,7 @@ async def _run(arguments: argparse.Namespace, notify: Notifier, settings: Gatewa
     async def run(gateway: Gateway | Supervisor) -> None:
         feed_watchdog(notify, alarm=parent is not None)
         reloading = _follow_sighup(arguments, gateway, notify)
-        await run_service(gateway, _serve(gateway, notify, restarting), reloading, asyncio.Event(), notify)
+        await run_service(gateway, _serve(gateway, notify, restarting, kept), reloading, asyncio.Event(), notify)
 
     if settings.workers > 1:
         await run(Supervisor(settings))
@@ -104,13 +115,21 @@ async def _run(arguments: argparse.Namespace, notify: Notifier, settings: Gatewa
             await run(gateway)
 
 
-async def _serve(gateway: Gateway | Supervisor, notify: Notifier, restarting: asyncio.Event) -> None:
+async def _serve(
+    gateway: Gateway | Supervisor, notify: Notifier, restarting: asyncio.Event, kept: list[socket.socket]
+) -> None:
     """Open the ports and serve. Return once a restart is over or past its deadline. Raises Conflict and NotReady."""
     settings = gateway.settings
     predecessor = await handover.Predecessor.find(settings.handover_socket) if settings.replace else None
     if predecessor is not None:
+        kept_port.close(kept)  # it has them too
+        kept = []
         await gateway.warm_up(predecessor.routable)
-    await gateway.open(predecessor)
+    elif kept and (kept := kept_port.select(kept, *settings.listen)):
+        await gateway.warm_up(0)
+    await gateway.open(predecessor, kept)
+    if not settings.share_port:  # on a shared port, the other gateways can take new connections at once
+        notify.keep_sockets(gateway.list_client_descriptors())
     server = handover.listen(settings.handover_socket)
 
     async def wait_for_successor(deadline: asyncio.Timeout) -> None:

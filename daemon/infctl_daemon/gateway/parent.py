@@ -9,17 +9,22 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
+from collections.abc import Sequence
 from typing import NoReturn
+
+from infctl_daemon.gateway import kept_port
 
 FORWARDED_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGABRT}
 AWAITED_SIGNALS = FORWARDED_SIGNALS | {signal.SIGWINCH, signal.SIGCHLD}
 
 
-def fork() -> int:
-    """Fork, before any thread exists. Only the child returns, with a pipe that closes when the parent exits."""
+def fork(sockets: Sequence[socket.socket]) -> int:
+    """Fork, before any thread exists. The child keeps `sockets`, and returns a pipe that closes with the parent."""
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, AWAITED_SIGNALS)
     reader, writer = os.pipe()
     if child := os.fork():
+        kept_port.close(sockets)
         _supervise(child)
     os.close(writer)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)

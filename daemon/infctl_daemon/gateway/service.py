@@ -77,6 +77,7 @@ async def run_service(
             grace = service.settings.restart_grace if is_patient else service.settings.stop_grace
             if not serving.cancel():
                 grace = 0.0
+            notify.drop_sockets()  # nobody will accept on them
             notify.stopping(grace + HAND_OVER_SECONDS + 1)
             await service.stop(grace)
             for task in tasks:

@@ -1,4 +1,4 @@
-"""systemd's notify protocol: `READY=1`, `STATUS=…`, `RELOADING=1`, `STOPPING=1`, `WATCHDOG=1`.
+"""systemd's notify protocol: `READY=1`, `STATUS=…`, `RELOADING=1`, `STOPPING=1`, `WATCHDOG=1`, `FDSTORE=1`.
 
 Calls never block or raise, and do nothing without NOTIFY_SOCKET. The variables are removed from the environment so that
 child processes cannot notify on our behalf.
@@ -6,13 +6,14 @@ child processes cannot notify on our behalf.
 
 from __future__ import annotations
 
+import array
 import asyncio
 import contextlib
 import os
 import signal
 import socket
 import time
-from collections.abc import MutableMapping
+from collections.abc import MutableMapping, Sequence
 
 
 class Notifier:
@@ -47,16 +48,24 @@ class Notifier:
         """Report shutdown and ask systemd to wait `seconds` for it."""
         self._send(f"STOPPING=1\nEXTEND_TIMEOUT_USEC={int(seconds * 1e6)}")
 
+    def keep_sockets(self, descriptors: Sequence[int]) -> None:
+        """Have systemd keep these open, and pass them to the unit's next process."""
+        self._send("FDSTORE=1\nFDNAME=kept", descriptors)
+
+    def drop_sockets(self) -> None:
+        self._send("FDSTOREREMOVE=1\nFDNAME=kept")
+
     def detach(self) -> None:
         """Send nothing more: the unit belongs to another process now."""
         self._address = ""
 
-    def _send(self, text: str) -> None:
+    def _send(self, text: str, descriptors: Sequence[int] = ()) -> None:
         if not self._address:
             return
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
-            sock.sendto(text.encode(), self._address)
+            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
+            sock.sendmsg([text.encode()], rights, 0, self._address)
 
 
 def feed_watchdog(notifier: Notifier, *, alarm: bool = False) -> None:

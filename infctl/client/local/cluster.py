@@ -79,13 +79,17 @@ class ClusterAddresses:
 
 @dataclass(frozen=True, slots=True)
 class DaemonOptions:
-    """More arguments for the daemons. Engines inherit `cwd`. Without `any_port`, a taken client port is an error."""
+    """More arguments for the daemons. Engines inherit `cwd`. Without `any_port`, a taken client port is an error.
+
+    `sockets` are those of the gateway's client port, if the caller keeps it open.
+    """
 
     gateway: tuple[str, ...] = ("--media-url-hosts", "")
     node: tuple[str, ...] = ()
     cwd: Path | None = None
     any_port: bool = True
     has_drill_key: bool = True
+    sockets: tuple[socket.socket, ...] = ()
 
 
 class LocalCluster:
@@ -276,7 +280,8 @@ class LocalCluster:
                 entry = {"name": DRILL_KEY, "sha256": hashlib.sha256(DRILL_KEY.encode()).hexdigest()}
                 write_json(self.layout.drill_keys, {"keys": [entry]})
                 argv += ["--keys-file", str(self.layout.drill_keys), "--anonymous"]
-            self.processes.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
+            descriptors = [sock.fileno() for sock in self._options.sockets]
+            self.processes.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd, descriptors)
 
     def _state_dir(self, process: str) -> Path:
         """Return a daemon's state folder."""
@@ -286,7 +291,7 @@ class LocalCluster:
         """Choose a gateway's address: the requested one for the first gateway, else its previous port if free."""
         if process in self._displaced:
             return "127.0.0.1:0"
-        if process == GATEWAYD and self._listen != "127.0.0.1:0":
+        if process == GATEWAYD and (self._listen != "127.0.0.1:0" or self._options.sockets):
             return self._listen
         previous = str(read_json(self.layout.ports).get(process, ""))
         return free_or_any(int(previous.rpartition(":")[2])) if previous else "127.0.0.1:0"
@@ -332,7 +337,7 @@ class LocalCluster:
         """Return whether every gateway is registered and ready."""
         if len(gateways) < len(self.gateways):
             return False
-        return all(await asyncio.gather(*(_is_ready(gateway.url) for gateway in gateways.values())))
+        return all(await asyncio.gather(*(responds(gateway.url, "/ready", 2.0) for gateway in gateways.values())))
 
     def _check_alive(self, endpoints: tuple[str, ...]) -> None:
         """Raise StartFailed if a process has exited. A gateway that lost its port is restarted once on another."""
@@ -377,8 +382,8 @@ def free_or_any(port: int) -> str:
     return "127.0.0.1:0"
 
 
-async def _is_ready(url: str) -> bool:
-    """Return whether GET /ready returns 200."""
+async def responds(url: str, path: str, seconds: float) -> bool:
+    """Return whether a GET returns 200 within `seconds`."""
     parts = urlsplit(url)
     tls = None
     if parts.scheme == "https":  # our own child, whose certificate names its public address; nothing secret is sent
@@ -386,10 +391,10 @@ async def _is_ready(url: str) -> bool:
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
     try:
-        async with asyncio.timeout(2.0):
+        async with asyncio.timeout(seconds):
             reader, writer = await asyncio.open_connection(parts.hostname, parts.port, ssl=tls)
             try:
-                writer.write(f"GET /ready HTTP/1.1\r\nHost: {parts.netloc}\r\nConnection: close\r\n\r\n".encode())
+                writer.write(f"GET {path} HTTP/1.1\r\nHost: {parts.netloc}\r\nConnection: close\r\n\r\n".encode())
                 return (await reader.readline()).split()[1:2] == [b"200"]
             finally:
                 writer.close()

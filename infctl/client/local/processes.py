@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from infctl.adapters.etcd_server import start_ticks
+from infctl.adapters.listening import PASSED_SOCKETS
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 
 _POLL_S = 0.05
@@ -62,8 +63,10 @@ class ProcessRegistry:
             self._reap(record.pid)
         return record if record is not None and record.alive else None
 
-    def spawn(self, name: str, argv: Sequence[str], log: Path, cwd: Path | None = None) -> ProcessRecord:
-        """Start a process in its own session with its output in `log`, and record it."""
+    def spawn(
+        self, name: str, argv: Sequence[str], log: Path, cwd: Path | None = None, descriptors: Sequence[int] = ()
+    ) -> ProcessRecord:
+        """Start a process in its own session with its output in `log`, and record it. `descriptors` are its port's."""
         log.parent.mkdir(parents=True, exist_ok=True)
         with open(log, "ab") as out:
             process = subprocess.Popen(
@@ -73,6 +76,8 @@ class ProcessRegistry:
                 stderr=out,
                 start_new_session=True,
                 cwd=cwd or self._path.parent,
+                pass_fds=descriptors,
+                env=os.environ | {PASSED_SOCKETS: ",".join(map(str, descriptors))} if descriptors else None,
             )
         self._children[process.pid] = process
         record = ProcessRecord(name, process.pid, start_ticks(process.pid) or 0, boot_id())

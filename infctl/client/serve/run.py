@@ -12,10 +12,10 @@ import fcntl
 import hashlib
 import os
 import signal
-import socket
 import time
 from collections.abc import AsyncIterator, Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import partial
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import start_ticks
@@ -24,6 +24,7 @@ from infctl.client.local.group_watch import GroupWatch
 from infctl.client.local.plan import GATEWAY, NODE, Layout, read_facts, write_json
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
 from infctl.client.ops.gateway_drain import write_gateway_intent
+from infctl.client.serve.client_port import ClientPort
 from infctl.client.serve.instance import DEFAULT_PORT, Instance, list_candidates, list_instances
 from infctl.client.serve.media import media_limits, media_sources
 from infctl.client.serve.plan import ServePlan
@@ -73,8 +74,9 @@ async def serve(
         (pool,) = specs_of([plan.document])
         assert isinstance(pool, PoolSpec)
         role = pool.roles["unified"]
-        _check_port(plan.host, port)
         options = _options(plan, layout, cors_origins, gpus=role.placement.use_gpus)
+        client_port = ClientPort(plan.host, port)
+        options = replace(options, sockets=client_port.sockets)
         cluster = LocalCluster(layout, on_progress, listen=f"{in_url(plan.host)}:{port}", options=options)
         detached = False
         try:
@@ -106,13 +108,16 @@ async def serve(
                     instance.record(detached=url)
                     detached = True
                 else:
-                    await _supervise(cluster, store, groups, on_progress, terminated)
+                    on_restart = partial(client_port.await_gateway, url)
+                    await _supervise(cluster, store, groups, on_progress, terminated, on_restart)
+                    client_port.close()
                     terminated.clear()
                     on_progress("waiting for running requests; send SIGTERM again to stop now")
                     await _drain(cluster, store, terminated)
             finally:
                 await store.close()
         finally:
+            client_port.close()
             if not detached:
                 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # a second one must not leave engines
                     asyncio.get_running_loop().add_signal_handler(number, lambda: None)
@@ -250,16 +255,6 @@ async def _stop(instance: Instance) -> list[str]:
         instance.record(detached="")
 
 
-def _check_port(host: str, port: int) -> None:
-    """Raise ConfigError if the gateway could not listen, before any model is loaded."""
-    try:
-        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
-    except (OSError, TypeError) as error:
-        reason = str(getattr(error, "strerror", error)).partition(" (while")[0]
-        hint = "choose another --port or --host"
-        raise ConfigError(f"cannot listen on {in_url(host)}:{port}: {reason}", reason="PortTaken", hint=hint) from None
-
-
 def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) -> DaemonOptions:
     """Write the daemons' files and return their arguments. Raises ConfigError."""
     # like plain SGLang: no event ids unless a client asks for them, and a single model answers to any name
@@ -325,7 +320,12 @@ async def _forget_last_run(store: Store, keys: Keys, instance: Instance, pool: s
 
 
 async def _supervise(
-    cluster: LocalCluster, store: EtcdStore, groups: GroupWatch, on_progress: OnProgress, terminated: asyncio.Event
+    cluster: LocalCluster,
+    store: EtcdStore,
+    groups: GroupWatch,
+    on_progress: OnProgress,
+    terminated: asyncio.Event,
+    on_gateway_restart: Callable[[], None],
 ) -> None:
     """Report changes of the groups, and restart infctl's own processes.
 
@@ -348,6 +348,8 @@ async def _supervise(
                 raise Crashed(f"{gone[0]} keeps exiting:\n{log_tail}", hint=f"logs are in {cluster.layout.root}")
             on_progress(f"{', '.join(gone)} exited; restarting")
             await cluster.revive()
+            if GATEWAYD in gone:
+                on_gateway_restart()
         if store.is_replaced:
             on_progress("etcd has lost its data; the engines keep running, and infctl doctor says what to do")
             store.accept_replacement()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import socket
 from collections.abc import Sequence
 from functools import partial
@@ -14,16 +13,15 @@ import structlog
 from aiohttp import web
 from aiohttp.http import RawRequestMessage
 
+from infctl.adapters.listening import BACKLOG, bind
 from infctl.config.host_address import in_url, only_this_host
 from infctl.config.security.access import ConnectionLimits
-from infctl.domain.errors import Conflict
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import error_body, json_response
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.server_tls import ServerTls
 from infctl_daemon.runtime.tasks import TaskSet
 
-BACKLOG = 1024  # all clients of a lost gateway reconnect at once, and one node serves 700
 ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration, however many are waiting
 HANDSHAKE_SECONDS = 10.0  # seconds for a TLS handshake
 LINGER_SECONDS = 2.0  # seconds spent reading the rest of a body that is not needed
@@ -149,27 +147,6 @@ class Listener:
         """Close the port and every connection."""
         self.stop_accepting()
         await self._runner.cleanup()
-
-
-def bind(host_port: tuple[str, int], flag: str, *, share: bool = False) -> list[socket.socket]:
-    """Return a listening socket for each address of a host. Raises Conflict."""
-    sockets = []
-    try:
-        addresses = list(dict.fromkeys(socket.getaddrinfo(*host_port, type=socket.SOCK_STREAM)))
-        for address_info in addresses:
-            family, _, _, _, address = address_info
-            try:
-                sockets.append(socket.create_server(address, family=family, backlog=BACKLOG, reuse_port=share))
-            except OSError as error:
-                is_last_chance = not sockets and address_info is addresses[-1]
-                if is_last_chance or error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # IPv6 may be off
-                    raise
-    except OSError as error:
-        hint = "choose another port, or 0 for a free one"
-        raise Conflict(
-            f"{flag} {host_port[0]}:{host_port[1]}: {error.strerror}".lower(), reason="PortTaken", hint=hint
-        ) from None
-    return sockets
 
 
 def announce_url(sock: socket.socket, flag: str, *, has_tls: bool) -> str:

@@ -16,6 +16,7 @@ from typing import Any
 
 import structlog
 
+from infctl.adapters.listening import BACKLOG, bind
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.model import Limits
 from infctl.domain.routing.admission import AdmissionLimits
@@ -25,7 +26,7 @@ from infctl_daemon.gateway.components import ADMIN_CONNECTIONS
 from infctl_daemon.gateway.context import reload_limits, replaced_name
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports, wait_readable
 from infctl_daemon.gateway.listening import log_listening
-from infctl_daemon.gateway.server.listener import Listener, announce_url, bind
+from infctl_daemon.gateway.server.listener import Listener, announce_url
 from infctl_daemon.gateway.shutdown import HAND_OVER_SECONDS
 from infctl_daemon.gateway.workers import messages
 from infctl_daemon.gateway.workers.admin import MergedAdmin
@@ -155,13 +156,13 @@ class Supervisor:
         self._may_start.set()
         await self._wait_until(lambda: self._count_at(Stage.WARM) == self.settings.workers)
 
-    async def open(self, predecessor: Predecessor | None = None) -> None:
-        """Start listening, on the predecessor's sockets where it has them. Raises Conflict if a port is taken."""
+    async def open(self, predecessor: Predecessor | None = None, kept: Sequence[socket.socket] = ()) -> None:
+        """As `Gateway.open`."""
         await self.warm_up(self._routable)
         if not self.settings.peer[1]:  # the workers bind it, but too late for the predecessor to keep serving
             for sock in bind(self.settings.peer, "--peer"):
                 sock.close()
-        await open_ports(self._addresses, predecessor, self.settings.name, self._listen, self._set_drained)
+        await open_ports(self._addresses, predecessor, self.settings.name, self._listen, self._set_drained, kept)
         self._is_listening = True
         for number in self._workers:
             self._open_worker(number)
@@ -181,6 +182,7 @@ class Supervisor:
 
     async def _accept(self, server: socket.socket) -> None:
         """While no worker can take a connection, the next ones wait in the kernel's backlog."""
+        server.listen(BACKLOG)  # `infctl serve` shuts a kept port down if we are late
         server.setblocking(False)
         while True:
             await wait_readable(server)
@@ -218,6 +220,9 @@ class Supervisor:
         self.settings = settings
         for worker in self._workers.values():
             worker.send(messages.Configure(settings, logging.current_level()))
+
+    def list_client_descriptors(self) -> list[int]:
+        return [sock.fileno() for sock in self._sockets["--listen"]]
 
     def offer(self) -> tuple[Offer, list[int]]:
         """Return what a successor may take: the sockets of every fixed port."""
