@@ -76,6 +76,7 @@ from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
 from infctl_daemon.gateway.scheduler.output_checkpoints import OutputCheckpoints
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
+from infctl_daemon.gateway.scheduler.queue_watch import QueueWatch
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slice_request import SliceSender
@@ -118,6 +119,7 @@ from infctl_daemon.runtime.client_tls import ClientTls
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.recorder import Recorder
 from infctl_daemon.runtime.server_tls import ServerTls
+from infctl_engine import host_memory
 
 if TYPE_CHECKING:
     from infctl_daemon.runtime.otlp import OtlpExporter
@@ -125,6 +127,7 @@ if TYPE_CHECKING:
 RECORD_TTL = 900.0  # long enough for an operator to inspect a stream that has ended
 LEASE_ROTATION = 60.0  # keeps leases small, and a record outlives its TTL by no more
 OLD_PEER_SECONDS = 10.0  # after its last report, a gateway of an older release counts as gone
+WAITING_MEMORY_SHARE = 0.125  # of what is available at the start; engines on the same host have yet to take theirs
 ADMIN_CONNECTIONS = 256  # far more than scrapers and dashboards need, and few of the file descriptors
 
 
@@ -273,6 +276,7 @@ class Components:
         table = self.table
         registry = self.registry
         slot_queue = SlotQueue(table, Slots(table), self.requests)
+        self._queue_watch = QueueWatch(context, table, registry, slot_queue)
         self.admission = Admission(
             table,
             slot_queue,
@@ -281,6 +285,8 @@ class Components:
             registry.streams.__len__,
             context.now,
             context.note_trouble,
+            self._queue_watch.find_refusal,
+            int(WAITING_MEMORY_SHARE * host_memory.available_bytes()) // self.settings.workers,
         )
         slot_queue.slots.on_reports_due = slot_queue.wake
         self._build_crash_handling()
@@ -336,7 +342,7 @@ class Components:
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
-        registry.observers += [self._suspects, self.dispatcher, self._probes, conversations, moves]
+        registry.observers += [self._suspects, self.dispatcher, self._probes, conversations, moves, self._queue_watch]
 
     def _build_crash_handling(self) -> None:
         context = self.context

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
@@ -25,11 +26,13 @@ from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
 from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
-from infctl.domain.engine.settings import ASSUMED_MAX_RUNNING, DEFAULT_MAX_QUEUED
+from infctl.domain.engine.settings import ASSUMED_MAX_RUNNING
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.gpu.sample import NodeSample
 from infctl.domain.model import KV_MEMORY_PATH
+from infctl.domain.routing.admission import AdmissionLimits
 
+MAX_QUEUED = AdmissionLimits().streams  # SGLang's queue has no bound, so only those of the gateway apply
 ONLY_REPLICA_ATTEMPTS = 10  # several poison requests may come before one is refused
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 CPU_ENV = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO}
@@ -263,7 +266,7 @@ def read_sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) ->
         "tensorParallel": number("--tp-size", 1, most=1024),
         "pipelineParallel": number("--pp-size", 1, most=1024),
         "dataParallel": dp,
-        "maxQueued": number("--max-queued-requests", DEFAULT_MAX_QUEUED, least=0) * dp,
+        "maxQueued": number("--max-queued-requests", math.ceil(MAX_QUEUED / dp), least=0) * dp,
         **{key: value for key, value in optional.items() if value},
         "engineArgs": rest,
     }

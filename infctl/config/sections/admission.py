@@ -22,6 +22,7 @@ class AdmissionPart(Part):
     max_queued_tokens: Count = _DEFAULT.queued_tokens
     max_queued_per_group: Count = _DEFAULT.group_queued
     max_queued_tokens_per_group: Count = _DEFAULT.group_queued_tokens
+    max_waiting_mib: Count = 0
     queue_seconds: float = Field(default=_DEFAULT.wait, ge=0, le=3600)
     interactive_share: Share = _DEFAULT.for_interactive
     recovery_share: Share = _DEFAULT.for_recovery
@@ -36,4 +37,5 @@ class AdmissionPart(Part):
             wait=self.queue_seconds,
             for_interactive=self.interactive_share,
             for_recovery=self.recovery_share,
+            waiting_bytes=self.max_waiting_mib * 2**20,
         )

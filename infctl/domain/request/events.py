@@ -86,6 +86,11 @@ class Dequeued:
 
 
 @value
+class QueueAdvanced:
+    """The request waits for a slot, behind others of its API key that are being served."""
+
+
+@value
 class PreparationEnded:
     """The attempt's target is prepared, or is of no use any more. Either way it should be dispatched again."""
 
@@ -251,6 +256,7 @@ RequestEvent = (
     | WorkerChosen
     | NothingLeft
     | Dequeued
+    | QueueAdvanced
     | PreparationEnded
     | SliceLost
     | NoWorker

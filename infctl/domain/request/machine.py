@@ -39,6 +39,8 @@ _REQUEST_ERRORS = frozenset({Break.ERROR_FRAME})
 _IMMEDIATE_FAILURES = frozenset(
     {Break.REFUSED, Break.EOF, Break.RESET, Break.OVERLOADED, Break.ENGINE_FAILED, Break.ABORTED, Break.NOT_RESTORED}
 ) | {Break.TRANSFER, *ev.OWN_BREAKS}
+_GONE = "client (gone)"
+CLIENT_GONE = ErrorType.CANCELLED, f"cancelled by {_GONE}"  # the error of a request whose client has hung up
 
 
 @value
@@ -162,6 +164,8 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             return _fail(request, ErrorType.INTERNAL, why)
         case ev.ReaderLeft():
             return _on_reader_left(request, now)
+        case ev.QueueAdvanced():
+            return replace(request, checked=-1), ()  # the next check for progress passes
         case ev.OutputSeen():
             return replace(request, restartable=False), ()
         case ev.CancelRequested(by):
@@ -472,7 +476,7 @@ def _on_reader_left(request: Request, now: float) -> Step:
     if updated.readers or updated.phase is Phase.CANCELLING:
         return updated, ()
     if updated.grace <= 0:
-        return _cancel(updated, "client (gone)")
+        return _cancel(updated, _GONE)
     detached = replace(updated, detached=True, grace_until=now + updated.grace)
     return detached, (ev.SetTimer("grace", updated.epoch, updated.grace), ev.Record())
 

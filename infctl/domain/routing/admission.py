@@ -29,8 +29,11 @@ class Priority(StrEnum):
     BATCH = "batch"
 
 
+RAISE_QUEUE = "raise maxQueued (--max-queued-requests) or add replicas"
 RANK = {priority: rank for rank, priority in enumerate(Priority)}
 REPLAY_RANK = -1
+BYTES_PER_WAITING_TOKEN = 16  # 4 each in the body, its parsed text and the ids, and as much again for long words
+MEDIA_COPIES = 2  # in the body and in the request for the engine
 ASSUMED_OUTPUT_TOKENS = 1024  # most answers are far shorter than their limit
 
 
@@ -52,7 +55,7 @@ class AdmissionLimits:
 
     `queued` and `queued_tokens` limit waiting requests and their prompt tokens; the `group_` limits apply per eligible
     group. `wait` is in seconds. New requests leave the share `for_recovery` of each group free, and non-interactive
-    ones also `for_interactive`.
+    ones also `for_interactive`. `waiting_bytes` limits the prompts that wait for a slot; with 0, free memory does.
     """
 
     streams: int = 16384
@@ -63,6 +66,7 @@ class AdmissionLimits:
     wait: float = 5.0
     for_interactive: float = 0.05
     for_recovery: float = 0.05
+    waiting_bytes: int = 0
 
 
 def count_free(
@@ -112,6 +116,11 @@ def expected_cost(prompt_tokens: int, max_new: int) -> int:
     return max(1, prompt_tokens + min(max_new, ASSUMED_OUTPUT_TOKENS))
 
 
+def weigh_prompt(prompt_tokens: int, media_bytes: int) -> int:
+    """Return how many tokens of text take as much memory as a waiting prompt."""
+    return prompt_tokens + media_bytes * MEDIA_COPIES // BYTES_PER_WAITING_TOKEN
+
+
 @dataclass(frozen=True, slots=True)
 class QueueRejection:
     """`after` is the Retry-After time in whole seconds. With an `excess`, a shorter queue would take the request."""
@@ -142,7 +151,7 @@ def may_wait(queue: FairQueue, waiter: Waiter, busy: Saturation, bounds: Admissi
     retry_after = max(1, min(MAX_RETRY_AFTER_SECONDS, math.ceil(expected_wait - bounds.wait)))
     if expected_wait > bounds.wait:
         return QueueRejection(
-            f"every ready group is full, and the expected wait exceeds {bounds.wait:g} s", retry_after
+            f"every ready group is full, and the expected wait exceeds {bounds.wait:g} s; {RAISE_QUEUE}", retry_after
         )
     max_tokens = min(bounds.group_queued_tokens * busy.groups, bounds.queued_tokens - busy.tokens + queue.tokens)
     max_requests = min(bounds.group_queued * busy.groups, bounds.queued - busy.queued + queue.queued)
@@ -150,4 +159,6 @@ def may_wait(queue: FairQueue, waiter: Waiter, busy: Saturation, bounds: Admissi
     if excess.fits:
         return None
     queued = "too many prompt tokens" if excess.tokens > 0 else f"{queue.queued} requests"
-    return QueueRejection(f"every ready group is full, and {queued} are already queued", retry_after, excess)
+    return QueueRejection(
+        f"every ready group is full, and {queued} are already queued; {RAISE_QUEUE}", retry_after, excess
+    )

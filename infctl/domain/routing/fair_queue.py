@@ -127,6 +127,11 @@ class FairQueue:
             total += min(count, max(wins_tie, math.ceil(count * tokens_before / costs[other])))
         return total
 
+    def list_waiting(self, tenant: Tenant, competes: Callable[[Hashable], bool]) -> Iterator[Waiter]:
+        """Yield the tenant's waiters for the destinations that compete, oldest first."""
+        lines = [line.waiters for line in self._lines.values() if line.tenant == tenant and competes(line.destination)]
+        return heapq.merge(*lines, key=attrgetter("arrived_at"))
+
     def backlog_with(self, waiter: Waiter) -> Backlog:
         """Return the backlog that the waiter's tenant would have if it joined."""
         cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)

@@ -16,6 +16,8 @@ from typing import Any
 from infctl.domain.model import Endpoint, Role, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.admission import (
+    BYTES_PER_WAITING_TOKEN,
+    RAISE_QUEUE,
     AdmissionLimits,
     Priority,
     QueueKey,
@@ -28,7 +30,7 @@ from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.pairs import by_variant
 from infctl.domain.routing.retry_budget import OF_ADMITTED, allowed
 from infctl.domain.routing.selection import NoRoute, why_not
-from infctl.domain.routing.shedding import choose_to_shed
+from infctl.domain.routing.shedding import Excess, choose_to_shed
 from infctl.domain.routing.token_bucket import TokenBucket
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.recent_counts import RecentCounts
@@ -38,11 +40,15 @@ from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 REFUSAL_WINDOW = 6.0  # seconds; longer than the controller takes between two looks
 REFUSAL_HOLD = 1.0  # seconds; see `refused_by`
 
+_GAVE_WAY = "this gateway is at its limit of streams or memory, and gave the place to a higher class or a lighter key"
 _PRIORITIES = tuple(Priority)  # by `Tenant.priority`
 
 
 class Admission:
-    """`count_streams` counts those of this gateway, and `on_limit` is told when that number keeps a request out."""
+    """`count_streams` counts those of this gateway, and `on_limit` is told when that number keeps a request out.
+
+    Unless the bounds say otherwise, waiting prompts may take `spare_bytes`.
+    """
 
     def __init__(
         self,
@@ -53,7 +59,11 @@ class Admission:
         count_streams: Callable[[], int],
         now: Callable[[], float],
         on_limit: Callable[[str], None],
+        find_refusal: Callable[[QueueKey, Tenant], QueueRejection | None],
+        spare_bytes: int,
     ) -> None:
+        self._find_refusal = find_refusal
+        self._spare_bytes = spare_bytes
         self.bounds = bounds
         self.slot_queue = slot_queue
         self.awaiting_launch: dict[str, FairQueue] = {}  # by model; the launch queue fills them
@@ -79,6 +89,9 @@ class Admission:
         endpoints = self._find_endpoints(key)
         if isinstance(endpoints, NoRoute):
             raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
+        if (rejection := self._find_refusal(key, waiter.tenant)) is not None:
+            self.count_refusal(key.model)
+            raise self._refuse(rejection)
         to_shed = self._choose_to_shed(key, waiter)
         ahead = self._queues[key].ahead(waiter.tenant) if key in self._queues else 0
         needed = self._limit_to_capacity(endpoints, waiter) if count > 1 else waiter
@@ -86,20 +99,28 @@ class Admission:
             self._make_room_to_wait(key, endpoints, needed)
             await self._wait(key, needed, min(timeout, self.bounds.wait))
             to_shed = self._choose_to_shed(key, waiter)
-        self.slot_queue.shed(to_shed)
+        self.slot_queue.shed(to_shed, _GAVE_WAY)
         self._count_admitted(count)
 
     def _choose_to_shed(self, key: QueueKey, waiter: Waiter) -> list[Waiter]:
-        """Return the waiters that must make room under the limit of streams. Raises ClientError if too few can."""
-        excess = min(waiter.count, self._streams() + waiter.count - self.bounds.streams)
-        if excess <= 0:
-            return []
-        self._on_limit(
-            f"it is at its limit of {self.bounds.streams} streams; raise admission.maxStreams or add a gateway"
+        """Return the waiters that must make room under this gateway's limits. Raises ClientError if too few can."""
+        max_bytes = self.bounds.waiting_bytes or self._spare_bytes
+        waiting_tokens = self.slot_queue.count_tokens()
+        excess = Excess(
+            streams=min(waiter.count, self._streams() + waiter.count - self.bounds.streams),
+            tokens=min(
+                waiter.tokens, waiting_tokens, waiting_tokens + waiter.tokens - max_bytes // BYTES_PER_WAITING_TOKEN
+            ),
         )
+        if excess.fits:
+            return []
+        limit = f"{self.bounds.streams} streams; raise admission.maxStreams or add a gateway"
+        if excess.streams <= 0:
+            limit = f"{max_bytes // 2**20} MiB for waiting prompts; raise admission.maxWaitingMib or add a gateway"
+        self._on_limit(f"it is at its limit of {limit}")
         to_shed = self.slot_queue.choose_to_shed(key.model, waiter, excess)
         if to_shed is None:
-            raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
+            raise self._refuse(QueueRejection(f"this gateway is at its limit of {limit}", 1))
         return to_shed
 
     def _limit_to_capacity(self, endpoints: list[Endpoint], waiter: Waiter) -> Waiter:
@@ -206,7 +227,9 @@ class Admission:
         except TimeoutError:
             if not future.done() or future.cancelled():
                 self.count_refusal(key.model)
-                raise self._refuse(QueueRejection(f"every ready group was full for {seconds:g} s", 1)) from None
+                raise self._refuse(
+                    QueueRejection(f"every ready group was full for {seconds:g} s; {RAISE_QUEUE}", 1)
+                ) from None
         finally:
             del self._futures[waiter]
             if future.cancelled():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
@@ -17,7 +17,7 @@ from infctl.domain.model import Endpoint, Role
 from infctl.domain.request import events as ev
 from infctl.domain.request.phases import Phase
 from infctl.domain.request.replay import context_needed
-from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost
+from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost, weigh_prompt
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.selection import IsBusy, NoRoute
 from infctl.domain.routing.shedding import Excess, choose_to_shed
@@ -88,21 +88,43 @@ class SlotQueue:
     def queued_by_model(self) -> dict[str, int]:
         return {model: queue.queued for model, queue in self._queues.items()}
 
-    def ahead(self, key: QueueKey, tenant: Tenant) -> int:
+    def count_tokens(self) -> int:
+        return sum(queue.tokens for queue in self._queues.values())
+
+    def has(self, stream: Stream) -> bool:
+        return stream in self._entries and self._entries[stream].waiter is not None
+
+    def find_oldest(self, model: str, tenant: Tenant) -> Stream | None:
+        return next(self._iterate_waiting(model, tenant), None)
+
+    def list_waiting(self, model: str, tenant: Tenant) -> list[Stream]:
+        """Return the tenant's streams that wait for any free slot, oldest first."""
+        return list(self._iterate_waiting(model, tenant))
+
+    def _iterate_waiting(self, model: str, tenant: Tenant) -> Iterator[Stream]:
+        def is_for_any_slot(other: Hashable) -> bool:
+            return isinstance(other, _Destination) and other.line is Line.SLOT and not other.key.pin
+
+        waiters = self._queues[model].list_waiting(tenant, is_for_any_slot) if model in self._queues else ()
+        return (self._waiting[waiter][0] for waiter in waiters)
+
+    def ahead(self, key: QueueKey, tenant: Tenant, *, only_for_slot: bool = False) -> int:
         """Count the streams that wait for the same groups, and would start before a new one of the tenant."""
         if (queue := self._queues.get(key.model)) is None:
             return 0
 
         def competes(other: Hashable) -> bool:
-            return isinstance(other, _Destination) and (other.key.pin, other.key.adapter) == (key.pin, key.adapter)
+            if not isinstance(other, _Destination) or (only_for_slot and other.line is not Line.SLOT):
+                return False
+            return (other.key.pin, other.key.adapter) == (key.pin, key.adapter)
 
         return queue.ahead(tenant, competes)
 
-    def choose_to_shed(self, model: str, newcomer: Waiter, count: int) -> list[Waiter] | None:
-        """Return the waiters, of any model, that make room for `count` streams; None if too few can."""
+    def choose_to_shed(self, model: str, newcomer: Waiter, excess: Excess) -> list[Waiter] | None:
+        """Return the waiters, of any model, that make room for the newcomer; None if too few can."""
         queue = self._queues.get(model, FairQueue())
         others = [other for other in self._queues.values() if other is not queue]
-        return choose_to_shed(newcomer, Excess(streams=count), queue, others, self._find_unstarted_request)
+        return choose_to_shed(newcomer, excess, queue, others, self._find_unstarted_request)
 
     def _find_unstarted_request(self, waiter: Waiter) -> list[Waiter]:
         """Return the waiters of all choices of a request, or none: shedding one choice would fail the others."""
@@ -117,8 +139,13 @@ class SlotQueue:
             waiters.append(entry.waiter)
         return waiters
 
-    def shed(self, waiters: list[Waiter]) -> None:
-        why = "this gateway is at its limit of streams, and gave the place to a higher class or a lighter key"
+    def refuse(self, stream: Stream, why: str) -> bool:
+        """Shed a waiting stream's request, unless a choice has started. Return whether the stream has left."""
+        if (waiter := self._entries[stream].waiter) is not None:
+            self.shed(self._find_unstarted_request(waiter), why)
+        return not self.has(stream)
+
+    def shed(self, waiters: list[Waiter], why: str) -> None:
         for stream, _ in [self._waiting[waiter] for waiter in waiters]:
             self.release(stream)
             stream.feed(ev.NoWorker(stream.state.epoch, ev.ErrorType.OVERLOADED, why))
@@ -258,6 +285,7 @@ class SlotQueue:
             has_replay_priority = destination.priority == REPLAY_RANK
             entry.waiter = Waiter(
                 self._tenant(stream),
+                tokens=0 if stream.first_choice else weigh_prompt(job.prompt_tokens, job.request.media_bytes),
                 cost=expected_cost(job.prompt_tokens, job.sampling.max_new),
                 arrived_at=0.0 if has_replay_priority else stream.started_ms,
                 destination=destination,

@@ -36,6 +36,9 @@ class Slots:
         if not streams:
             del self._streams[model]
 
+    def has_streams(self, model: str, tenant: Tenant) -> bool:
+        return tenant in self._streams.get(model, ())
+
     def demands(self) -> dict[str, list[Demand]]:
         return {model: self._demand(model) for model in self._streams}
 

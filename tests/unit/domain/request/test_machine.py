@@ -86,6 +86,7 @@ SOME_EVENTS: tuple[ev.RequestEvent, ...] = (
     ev.TakenOver(),
     ev.ReaderJoined(),
     ev.OutputSeen(),
+    ev.QueueAdvanced(),
     ev.CancelRequested("operator"),
     ev.MigrateRequested("amy"),
     ev.AbortSettled(E1),

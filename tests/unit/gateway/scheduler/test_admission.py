@@ -54,6 +54,8 @@ class Gateway:
             lambda: self.table.load["a-1"],
             now,
             lambda why: None,
+            lambda key, tenant: None,
+            2**30,
         )
         self.order: list[str] = []
 
@@ -171,7 +173,7 @@ async def test_oversized_request_is_refused_at_once() -> None:
 async def test_impossible_request_sheds_no_stream(pin: str, count: int) -> None:
     gateway = Gateway(3)
     gateway.table.load["a-1"] = BOUNDS.streams
-    gateway.admission.slot_queue.choose_to_shed = lambda model, newcomer, excess: [newcomer] * excess
+    gateway.admission.slot_queue.choose_to_shed = lambda model, newcomer, excess: [newcomer] * excess.streams
     gateway.admission.slot_queue.shed = lambda *_: pytest.fail("a waiting stream was shed")
     with pytest.raises(ClientError):
         await gateway.admission.enter(
