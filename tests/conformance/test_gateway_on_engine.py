@@ -8,7 +8,7 @@ import json
 import re
 import subprocess
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -39,7 +39,7 @@ TOOLS: list[Any] = [
 
 
 @asynccontextmanager
-async def gateway(engine: Engine, folder: Path, **known: Any) -> AsyncIterator[str]:
+async def gateway(engine: Engine, folder: Path, flags: Sequence[str] = (), **known: Any) -> AsyncIterator[str]:
     """The url of a gateway that routes to `engine`; its records are written as a daemon would write them, with what is
     `known` of the endpoint beside the rest."""
     etcd = await LiveEtcd(BINARIES[0], folder / "etcd").start()
@@ -74,7 +74,7 @@ async def gateway(engine: Engine, folder: Path, **known: Any) -> AsyncIterator[s
         log = folder / "gateway.log"
         command = [*lenient_timers(folder)["gateway"], "--endpoints", etcd.endpoint, "--name", "gw"]
         command += ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--state-dir", str(folder / "state")]
-        process = _spawn(command, log)
+        process = _spawn([*command, *flags], log)
         yield await _ready(log, process)
     finally:
         if process is not None:

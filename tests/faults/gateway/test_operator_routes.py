@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 async def edge(tmp_path_factory):
     async with engines(tmp_path_factory.mktemp("operator"), "--enable-metrics") as sims:
         service = Service(sims, "edge")
-        keys = ({"name": name, "key": name, "operator": name == "ops"} for name in ("ann", "bob", "ops"))
+        keys = ({"name": name, "key": name, "operator": name == "ops"} for name in ("ann", "bob", "cat", "ops"))
         await service.start("--keys-file", str(write_keys_file(sims.cluster.folder, *keys)), "--anonymous")
         await service.wait_for_workers()
         yield service
@@ -127,12 +127,27 @@ async def test_an_abort_finds_its_own_request_anywhere_and_no_other(edge, held):
         assert seen.usage["completion_tokens"] == len(seen.ids) < LONG
     assert await abort(edge.url, "ann", rid=others[0][0].stream) == 0
     assert await abort(edge.url, "ann", rid="") == 0
-    assert await abort(edge.url, "ops", rid="job") == 0
-    _, task = await hold_stream(edge, "ops")
-    await abort(edge.url, "ops", abort_all=True)
+    _, task = await hold_stream(edge, "cat")
+    await abort(edge.url, "cat", abort_all=True)
     assert (await task).finish == "abort"
     await edge.sims.hold(0)
     assert [(await task).finish for _, task in others] == ["length", "length"]
+
+
+async def test_an_operator_aborts_any_clients_requests_at_any_gateway(edge, held):
+    async def hold_at_other_gateway(rid):
+        seen = Seen()
+        task = asyncio.create_task(watch(edge.cluster.url, body(tokens=LONG, rid=rid), seen))
+        await until(lambda: len(seen.ids) >= HELD_AT - 1, 60, "the stream is held")
+        return seen, task
+
+    named = [await hold_stream(edge, "ann", rid="step"), await hold_at_other_gateway("step")]
+    others = [await hold_stream(edge, "bob"), await hold_at_other_gateway("other")]
+    await abort(edge.url, "ops", rid="step")
+    assert [(await asyncio.wait_for(task, 60)).finish for _, task in named] == ["abort", "abort"]
+    assert not any(task.done() for _, task in others)
+    await abort(edge.url, "ops", abort_all=True)
+    assert [(await asyncio.wait_for(task, 60)).finish for _, task in others] == ["abort", "abort"]
 
 
 async def test_the_other_prompts_of_a_batch_go_on(edge, held):
@@ -152,7 +167,7 @@ async def test_a_chat_is_aborted_while_it_is_rendered_and_the_server_info_outlas
         task = asyncio.create_task(call(f"{url}/v1/chat/completions", json=chat))
         assert (await call(f"{url}/server_info", method="GET")).json() == info
         await until(lambda: abort(url, "", rid="early"), 60, "the chat has arrived")
-        assert (await task).json()["error"]["type"] == "cancelled"
+        assert (await task).json()["choices"][0]["finish_reason"] == "abort"
 
 
 async def test_a_frozen_engine_does_not_spoil_a_scrape(edge):

@@ -6,12 +6,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.logprobs import empty_lists
+
+ABORT_REASON = {"type": "abort", "message": "Aborted", "status_code": None, "err_type": None}
 
 
 def finish_reason(job: GenerationJob, ids: Sequence[int], reason: str, matched: str | int | None) -> dict[str, Any]:
     """`ignored_stop` is where the output `ids` would have ended without `ignore_eos`."""
     if reason == "abort":
-        return {"type": reason, "message": "Aborted", "status_code": None, "err_type": None}
+        return ABORT_REASON
     if reason != "length":
         return {"type": reason, "matched": matched}
     stops = job.sampling.stop_token_ids.union(job.eos_ids) if job.sampling.ignore_eos else ()
@@ -39,6 +42,7 @@ def meta_info(
     """
     meta = {
         "reasoning_tokens": 0,
+        **({} if count else empty_lists(job.request.extra)),
         **(engine if job.logprobs is None else job.logprobs.into(engine, count, start)),
         "id": name,
         "finish_reason": finish,

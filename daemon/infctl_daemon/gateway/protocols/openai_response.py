@@ -39,7 +39,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
     def __init__(
         self, batch: RequestBatch, created: int, tokenizer: Tokenizer, stream: str, revision: str = ""
     ) -> None:
-        self._chunk = self._make_chunk(batch.rids[0] if batch.rids else "", stream, created, batch.response_model)
+        self._chunk = self.make_chunk(batch.rids[0] if batch.rids else "", stream, created, batch.response_model)
         self._id = self._chunk["id"]
         self.begun_choices: set[int] = set()  # clients would join two roles of a chat's choice
         self._batch = batch
@@ -56,7 +56,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
         """Return the content of a streamed choice that has only these `fields`."""
 
     @classmethod
-    def _make_chunk(cls, rid: str, stream: str, created: int, model: str) -> dict[str, Any]:
+    def make_chunk(cls, rid: str, stream: str, created: int, model: str) -> dict[str, Any]:
         return {"id": rid or cls.ID_PREFIX + stream, "object": cls.CHUNK_OBJECT, "created": created, "model": model}
 
     @classmethod
@@ -69,7 +69,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
     def early_keep_alive(cls, opening: Opening, is_first: bool) -> bytes:
         if opening.asks_for_ids:
             return b""
-        chunk = cls._make_chunk(opening.rid, opening.request_id, opening.created, opening.model)
+        chunk = cls.make_chunk(opening.rid, opening.request_id, opening.created, opening.model)
         return cls._empty_frame(chunk, 0, is_first=is_first)
 
     def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
@@ -144,6 +144,7 @@ class ExtendedChoiceEncoder:
         self._returns = returns
         self._name = name
         self._revision = revision
+        self._engine_meta: dict[str, Any] = {}
         self.job = job
         self.ids: list[int] = []
 
@@ -155,7 +156,7 @@ class ExtendedChoiceEncoder:
         return cast("ParsingChoiceEncoder", self._inner).close(ids, text, is_cut=is_cut)
 
     def on_meta(self, meta: dict[str, Any]) -> None:
-        """Ignore it: only the last one counts, and the job has that."""
+        self._engine_meta = meta  # for an abort, which leaves the job without a last one
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         self.ids += ids
@@ -177,7 +178,7 @@ class ExtendedChoiceEncoder:
         available = {
             "prompt_token_ids": list(job.prompt_ids),
             "response_token_ids": self.ids,
-            "meta_info": meta_info(job, job.meta or {}, self._name, self._revision, len(ids), finish),
+            "meta_info": meta_info(job, job.meta or self._engine_meta, self._name, self._revision, len(ids), finish),
         }
         extras = {name: value for name, value in available.items() if name in self._returns}
         return self._inner.choice(ids, text, reason, matched) | extras | self.hidden_states()

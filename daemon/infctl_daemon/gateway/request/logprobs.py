@@ -106,6 +106,18 @@ class Logprobs:
         return BYTES_PER_ENTRY * sum(_count_logprobs(entry) for entries in lists for entry in entries)
 
 
+def empty_lists(extra: dict[str, Any]) -> dict[str, Any]:
+    """Return the lists that a request with the fields `extra` asks for. SGLang has them even without a token."""
+    if not extra.get("return_logprob"):
+        return {}
+    kinds = ["token_logprobs"]
+    if extra.get("top_logprobs_num"):
+        kinds.append("top_logprobs")
+    if extra.get("token_ids_logprob"):
+        kinds.append("token_ids_logprobs")
+    return {f"{side}_{kind}": [] for kind in kinds for side in ("input", "output")} | {_LENGTH: 0}
+
+
 def _count_logprobs(entry: Any) -> int:
     """Count the log probabilities in one entry; a list of alternatives has several."""
     return len(entry) if isinstance(entry, list) and entry and isinstance(entry[0], list) else 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -17,12 +18,14 @@ from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.auth.rate_limit import RequestSize, rate_limiter_of
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE, EarlyResponse, errors_as_events
+from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE, EarlyResponse, errors_as_events, opening_of
 from infctl_daemon.gateway.delivery.respond import asks_for_ids, resume_options
+from infctl_daemon.gateway.delivery.sse_response import SseResponse
 from infctl_daemon.gateway.errors import ERROR_SHAPES, ClientError, json_response, not_served, typed_errors
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.protocols.chat.template import render_batch
+from infctl_daemon.gateway.protocols.early_abort import APIS_WITH_ABORT, encode_abort
 from infctl_daemon.gateway.protocols.messages.request import read_count_tokens
 from infctl_daemon.gateway.protocols.refused_fields import NeedsRelay
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest
@@ -50,13 +53,14 @@ from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.retry_loop import RetryLoop
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
-from infctl_daemon.gateway.streams.abort import ARRIVAL, Arrival
+from infctl_daemon.gateway.streams.abort import ABORTED, ARRIVAL, Arrival
 from infctl_daemon.gateway.telemetry.usage import IS_RELAYED, MODEL, UsageMeter
 from infctl_daemon.gateway.tools.routes import ToolRoutes
 
 T = TypeVar("T")
 
 PARSE_IN_THREAD_BYTES = 128 * 1024  # a smaller body is parsed too quickly to hold up other streams
+_ABORTED_EARLY = web.RequestKey[tuple[str, ChatRequest | RequestBatch, Opening]]("aborted_early")
 
 
 @dataclass(eq=False)
@@ -84,6 +88,7 @@ class ClientRoutes:
         middlewares = (
             typed_errors,
             errors_as_events,
+            _answer_early_abort,
             self._mark_relayed,
             self.usage.measure,
             self.auth.check,
@@ -186,6 +191,12 @@ class ClientRoutes:
             return await self.retries.serve(
                 request, target, respond, stream=parsed.stream, choices=size.choices, max_tokens=size.max_new
             )
+        except ClientError as error:
+            if (error.error, error.message) == ABORTED and name in APIS_WITH_ABORT:
+                assert isinstance(parsed, ChatRequest | RequestBatch)
+                opening = opening_of(request) or self._make_opening(request, parsed, target, rids)
+                request[_ABORTED_EARLY] = name, parsed, opening
+            raise
         finally:
             self.pipeline.requests.arrivals.remove(arrival)
             rate_limiter.end_preparing()
@@ -289,6 +300,34 @@ class ClientRoutes:
         except ClientError:
             self.context.metrics.count(RETURNS, "refused")
             raise
+
+
+@web.middleware
+async def _answer_early_abort(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Answer as SGLang does, after the usage meter has counted the request as cancelled."""
+    try:
+        return await handler(request)
+    except ClientError:
+        if _ABORTED_EARLY not in request:
+            raise
+    api, parsed, opening = request[_ABORTED_EARLY]
+    return await _send_abort(request, api, parsed, opening)
+
+
+async def _send_abort(
+    request: web.Request, api: str, parsed: ChatRequest | RequestBatch, opening: Opening
+) -> web.StreamResponse:
+    headers = {"x-infctl-request-id": opening.request_id}
+    if not parsed.stream:
+        body = encode_abort(api, parsed, opening, has_events=False)
+        return web.Response(body=body, headers=headers, content_type="application/json")
+    early = request[EARLY_RESPONSE]
+    early.stop()
+    response = early.response if early.response is not None else SseResponse(request, headers)
+    with contextlib.suppress(ConnectionError):
+        await response.prepare(request)
+        await response.write_eof(encode_abort(api, parsed, opening, has_events=early.has_events))
+    return response
 
 
 def _is_unknown(request: web.Request) -> bool:
