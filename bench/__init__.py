@@ -18,6 +18,7 @@ MODULES = {
     "moves": "bench.recovery.moves",
     "noded": "bench.node.noded",
     "oversized": "bench.gateway.oversized",
+    "patience": "bench.gateway.patience",
     "planner": "bench.cluster.planner",
     "plugin": "bench.engine.plugin",
     "recovery": "bench.recovery.gaps",

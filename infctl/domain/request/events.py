@@ -87,7 +87,7 @@ class Dequeued:
 
 @value
 class QueueAdvanced:
-    """The request waits for a slot, behind others of its API key that are being served."""
+    """The request waits behind others of its API key that are being served."""
 
 
 @value

@@ -20,17 +20,30 @@ CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "ma
 
 
 @contextlib.asynccontextmanager
-async def one_group(folder, *sim, groups=("a",), wait=300, attempts=5, delay=0.2, limits=None, **spec):
+async def one_group(
+    folder,
+    *sim,
+    groups=("a",),
+    wait=300,
+    attempts=5,
+    delay=0.2,
+    limits=None,
+    keep_alive=1,
+    admission=None,
+    gateway_flags=(),
+    **spec,
+):
     limits = unless_simulated(LIMITS) | (limits or {})
     config = folder / "gateway.yaml"
-    settings = {"apiVersion": "infctl/v1", "kind": "GatewayConfig", "keepAliveSeconds": 1, "limits": limits}
+    settings = {"apiVersion": "infctl/v1", "kind": "GatewayConfig", "keepAliveSeconds": keep_alive, "limits": limits}
+    settings["admission"] = admission or {}
     config.write_text(json.dumps(settings))
     async with running(
         folder,
         groups,
         tp=1,
         sim=(*STEADY, *sim),
-        gateway=(str(BIN / "infctl-gateway"), "--config", str(config)),
+        gateway=(str(BIN / "infctl-gateway"), "--config", str(config), *gateway_flags),
         pool={"launchWaitSeconds": wait},
         restart={"firstDelaySeconds": delay, "maxDelaySeconds": delay, "attempts": attempts},
         patience=200,

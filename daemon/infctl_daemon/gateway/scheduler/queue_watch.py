@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import FIRST
@@ -44,11 +45,17 @@ class QueueWatch(StreamObserver):
         """A wait behind the requests of the same key is no lack of progress, as long as these are served."""
         while True:
             await asyncio.sleep(self.context.limits.no_progress / CHECKS_PER_TIMEOUT)
-            streams = list(self.registry.streams.values()) if self.slot_queue else []
-            served = self._served | {_client_of(stream) for stream in streams if stream.decoding}
+            streams = list(self.registry.streams.values())
+            served = self._served
             self._served = set()
+            youngest: dict[str, float] = {}  # by launch: the seconds since it got the last stream that decodes
             for stream in streams:
-                if self.slot_queue.has(stream) and _client_of(stream) in served:
+                if stream.decoding:
+                    served.add(_client_of(stream))
+                    launch = stream.placement.launch
+                    youngest[launch] = min(youngest.get(launch, math.inf), stream.seconds_since_dispatch())
+            for stream in streams:
+                if _client_of(stream) in served and (self.slot_queue.has(stream) or _is_next(stream, youngest)):
                     stream.feed(ev.QueueAdvanced())
 
     def find_refusal(self, key: QueueKey, tenant: Tenant) -> QueueRejection | None:
@@ -118,6 +125,13 @@ class QueueWatch(StreamObserver):
 
 def _client_of(stream: Stream) -> _Client:
     return stream.job.request.model, stream.caller.tenant
+
+
+def _is_next(stream: Stream, youngest: Mapping[str, float]) -> bool:
+    """Check whether the stream waits in an engine that is busy with earlier ones. One that is overtaken may be lost."""
+    if stream.attempt is None or not stream.attempt.silent:
+        return False
+    return stream.seconds_since_dispatch() < youngest.get(stream.placement.launch, 0.0)
 
 
 def _age_of(stream: Stream) -> float:
