@@ -84,7 +84,7 @@ test-long: $(STAMP) $(if $(filter list,$(SHARD)),,sglang mooncake root-tools val
 
 .PHONY: test-root
 test-root: JOBS ?= 2
-test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces
+test-root: $(STAMP) root-tools promtool podman nginx clients agents ## Run the tests that need root: a real systemd, and several hosts in network namespaces
 	$(PYTEST) -o testpaths=tests/root -m 'root and not long' $(BY_GROUP) $(ARGS)
 
 .PHONY: test-install
@@ -176,7 +176,7 @@ clients: ## Install the client libraries that tests run against the gateway (abo
 	@.ci/clients.sh
 
 .PHONY: agents
-agents: ## Install Codex CLI and opencode, which test-long runs against the gateway (about 800 MB, cached; needs npm)
+agents: ## Install Codex CLI and opencode, which tests run against the gateway (about 800 MB, cached; needs npm)
 	@.ci/agents.sh
 
 .PHONY: peers

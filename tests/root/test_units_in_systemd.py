@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from infctl.ports.store import Delete
@@ -15,6 +16,7 @@ from infctl.store.keys import Keys
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, Health, PoolSpec
 from tests.support.clusters.noded import model, until
 from tests.support.fakes.hub import hub_serving
+from tests.support.network.net import free_ports
 from tests.support.processes.real_systemd import PROJECT, RealSystemd
 from tests.support.store.etcd import BINARIES, live_etcd, store_on
 
@@ -228,6 +230,36 @@ async def test_killed_daemon_restarts_and_keeps_folders(systemd: RealSystemd, tm
         systemd.until(NODED, lambda s: s["ActiveState"] == "active" and s["MainPID"] not in (main, "0"), "it is back")
         systemd.run("systemctl", "stop", NODED)
         assert systemd.read("/run/infctl/node/keys/a.yaml") == "kept\n"
+
+
+@pytest.mark.parametrize("workers", ["1", "2"])
+async def test_client_port_outlives_a_killed_gateway(systemd: RealSystemd, tmp_path: Path, workers: str) -> None:
+    (port,) = free_ports(1)
+
+    def get_health() -> int:
+        return httpx.get(f"http://127.0.0.1:{port}/health", timeout=60, trust_env=False).status_code
+
+    def kill() -> None:
+        before = systemd.show(GATEWAY)["MainPID"]
+        systemd.run("systemctl", "kill", "--kill-whom=all", "--signal=KILL", GATEWAY)
+        systemd.until(GATEWAY, lambda state: state["MainPID"] != before, "it is dead")
+
+    async with live_etcd(BINARIES[0], tmp_path) as etcd:
+        ports = {"listen": f'"127.0.0.1:{port}"', "admin": '"127.0.0.1:0"'}
+        write_config(systemd, GATEWAY_YAML, etcd.endpoint, **ports, workers=workers)
+        systemd.run("systemctl", "start", GATEWAY)
+        kill()
+        assert get_health() == 200
+        systemd.until(GATEWAY, lambda state: state["ActiveState"] == "active", "it has started")
+        systemd.run("systemctl", "restart", GATEWAY)
+        kill()
+        assert get_health() == 200
+        systemd.until(GATEWAY, lambda state: state["ActiveState"] == "active", "it has started")
+
+        write_config(systemd, GATEWAY_YAML, etcd.endpoint, **ports, unknown="1")
+        kill()
+        with pytest.raises((httpx.ReadError, httpx.ConnectError)):
+            get_health()
 
 
 async def test_gateway_starts_without_etcd(systemd: RealSystemd, tmp_path: Path) -> None:

@@ -133,9 +133,10 @@ async def test_client_survives_keep_alives(cluster: Cluster) -> None:
 
 async def read_raw_lines(cluster: Cluster, group: str, tokens: int) -> list[str]:
     request = {**GREEDY, **IDS, "max_tokens": tokens, "stream": True}
+    headers = {"x-infctl-group": group, "x-infctl-stream-ids": "on"}
     async with (
         aiohttp.ClientSession(read_bufsize=2**20) as http,
-        http.post(f"{cluster.url}/v1/chat/completions", json=request, headers={"x-infctl-group": group}) as answer,
+        http.post(f"{cluster.url}/v1/chat/completions", json=request, headers=headers) as answer,
     ):
         return [raw.decode().rstrip("\n") async for raw in answer.content]
 

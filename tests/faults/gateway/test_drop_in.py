@@ -103,7 +103,9 @@ async def test_keep_alives_are_unbuffered_and_parseable(cluster, http, tmp_path,
             first = [await response.content.readany() for response in streams]
         finally:
             rank.resume()
-        assert all(head and not head.strip() for head in first)
+        for head in first:
+            frames = parse_lines(head + b"[DONE]")  # /generate has only blank lines
+            assert head and not (frames and text_of(frames))
         for head, stream in zip(first, streams, strict=True):
             assert text_of(parse_lines(head + await stream.content.read()))
 

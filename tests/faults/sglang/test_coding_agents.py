@@ -5,7 +5,6 @@ point them at the gateway. The engines are real; their output is dictated, in th
 """
 
 import json
-import os
 import platform
 import secrets
 import shutil
@@ -15,17 +14,14 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer
 
-from infctl.config.context import cache_home
+from tests.support.clients import codex
 from tests.support.clusters.serve import Home, serving
 from tests.support.engines.real_engine import SGLANG_MODEL, fast_python, need_sglang
 from tests.support.engines.sglang_site.scripted_turns import KILL, SCRIPT, TURN
-from tests.support.needs import need
 from tests.support.network import netns
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1500)]
 
-AGENTS = cache_home() / "agents"
-PACKAGES = AGENTS / "node_modules"
 CONTEXT = 65536  # opencode asks for 32,000 output tokens
 QUESTION = "What does the note say?"
 COMMAND = "cat the-note-that-the-user-left.txt"
@@ -56,21 +52,14 @@ def write_model(folder):
 
 @pytest.fixture(scope="module")
 def namespace():
-    need(netns.why_not())
-    netns.sweep()
-    name = netns.fresh_prefix() + "agents"
-    netns.ip([f"netns add {name}"])
-    try:
-        netns.ip(["link set lo up"], name)
+    with netns.loopback_only() as name:
         yield name
-    finally:
-        netns.remove(name)
 
 
 @pytest.fixture(scope="module")
 def cluster(namespace, tmp_path_factory):
     need_sglang()
-    need("" if (AGENTS / "installed").exists() else "the coding agents are not installed: run `make agents`")
+    codex.need_agents()
     folder = tmp_path_factory.mktemp("agents")
     script = folder / "script.json"
     script.write_text("{}")
@@ -85,14 +74,11 @@ def cluster(namespace, tmp_path_factory):
 
 def run_isolated(cluster, folder, *argv):
     """Run a program in the cluster's namespace, with `folder` as its home, and return its lines of JSON."""
-    path = os.pathsep.join([str(Path(shutil.which("node")).parent), os.defpath])
     links = subprocess.check_output([*cluster.launcher, "ip", "-json", "link", "show", "up"], timeout=60)
     assert [link["ifname"] for link in json.loads(links) if link] == ["lo"]
     process = subprocess.run(
         [*cluster.launcher, *argv],
-        env={"HOME": str(folder), "PATH": path},
-        cwd=folder / "project",
-        stdin=subprocess.DEVNULL,
+        **codex.isolate(folder),
         capture_output=True,
         text=True,
         timeout=400,
@@ -104,13 +90,8 @@ def run_isolated(cluster, folder, *argv):
 
 def run_codex(cluster, folder):
     """Return the commands that Codex ran, and its last message."""
-    (folder / ".codex").mkdir()
-    (folder / ".codex" / "config.toml").write_text(
-        f'model = "{cluster.model}"\nmodel_provider = "infctl"\n'
-        f'[model_providers.infctl]\nname = "infctl"\nbase_url = "{cluster.url}/v1"\n'
-    )
-    events = run_isolated(cluster, folder, PACKAGES / ".bin" / "codex", "exec", "--json", QUESTION)
-    items = [event["item"] for event in events if event["type"] == "item.completed"]
+    codex.configure(folder, cluster.url, cluster.model)
+    items = codex.list_items(run_isolated(cluster, folder, *codex.command(QUESTION)))
     commands = [item["command"] for item in items if item["type"] == "command_execution"]
     return commands, items[-1]["text"]
 
@@ -125,7 +106,7 @@ def run_opencode(cluster, folder):
     settings = {"model": f"infctl/{cluster.model}", "provider": {"infctl": provider}}
     (folder / "project" / "opencode.json").write_text(json.dumps(settings))
     architecture = "arm64" if platform.machine() == "aarch64" else "x64"
-    program = PACKAGES / f"opencode-linux-{architecture}" / "bin" / "opencode"
+    program = codex.PACKAGES / f"opencode-linux-{architecture}" / "bin" / "opencode"
     events = run_isolated(cluster, folder, program, "run", "--format", "json", QUESTION)
     commands = [event["part"]["state"]["input"]["command"] for event in events if event["type"] == "tool_use"]
     texts = [event["part"]["text"] for event in events if event["type"] == "text"]

@@ -15,8 +15,9 @@ from tests.support.needs import need
 
 HOME = cache_home() / "clients"
 PROGRAMS = Path(__file__).with_name("programs")
+PYTHON = HOME / "python" / "bin" / "python"
 COMMANDS = (
-    (HOME / "python" / "bin" / "python", PROGRAMS / "python_clients.py"),
+    (PYTHON, PROGRAMS / "python_clients.py"),
     ("node", PROGRAMS / "node_client.cjs"),
 )
 # The libraries get no other variable, so no key, proxy or tracing setting, and they download nothing.

@@ -15,13 +15,14 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 from infctl_daemon.proc import cgroupfs, procfs
 from infctl_daemon.proc import drivers as choose
+from tests.support.needs import need
 
 T = TypeVar("T")
 
@@ -67,6 +68,20 @@ def enter(namespace: str) -> None:
             raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
     finally:
         os.close(fd)
+
+
+@contextlib.contextmanager
+def loopback_only() -> Iterator[str]:
+    """Yield the name of a new namespace, from which nothing outside can be reached."""
+    need(why_not())
+    sweep()
+    name = fresh_prefix() + "closed"
+    ip([f"netns add {name}"])
+    try:
+        ip(["link set lo up"], name)
+        yield name
+    finally:
+        remove(name)
 
 
 def within(namespace: str, work: Callable[[], T]) -> T:

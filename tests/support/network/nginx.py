@@ -15,12 +15,16 @@ NGINX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "infc
 
 
 @asynccontextmanager
-async def nginx(folder, upstream):
-    """Yield the URL of a proxy for `upstream`. All settings but `proxy_pass` only keep its files in `folder`."""
+async def nginx(folder, upstream, timeout=None):
+    """Yield the URL of a proxy for `upstream`. `timeout` replaces the 60 s for which it waits for a byte.
+
+    All other settings only keep its files in `folder`.
+    """
     need("" if NGINX.exists() else "no nginx here: make nginx fetches it")
     (port,) = free_ports(1)
     paths = "".join(f"{name}_temp_path {folder}/tmp; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    server = f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {upstream}; }} }}"
+    read_timeout = f"proxy_read_timeout {timeout}s; " if timeout else ""
+    server = f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {upstream}; {read_timeout}}} }}"
     main = f"daemon off; master_process off; pid {folder}/pid; events {{}}"
     (config := folder / "nginx.conf").write_text(f"{main} http {{ access_log off; {paths}{server} }}")
     process = await asyncio.create_subprocess_exec(NGINX, "-e", "stderr", "-c", config)
