@@ -78,6 +78,7 @@ images:                             # limits for one chat request (docs/clients/
 
 admission:                          # overload handling: docs/concepts/admission.md
   maxStreams: 16384                 # each needs two open files
+  maxWaitingMib: 0                  # memory for prompts that wait for a slot; 0: an eighth of what is available
   queueSeconds: 5                   # longest wait for admission; then the request is rejected with Retry-After
   interactiveShare: 0.05            # capacity of each group reserved for `x-infctl-priority: interactive`
   recoveryShare: 0.05               # capacity of each group reserved for migrating streams
