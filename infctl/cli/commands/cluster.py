@@ -2,41 +2,37 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
 from infctl.cli import io
 from infctl.cli.commands import cluster_token
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.commands.cluster_backup import RESTORE, SNAPSHOT, restore, snapshot
+from infctl.cli.host_changes import Address, Force, Name, change_host, check_address, confirm_on_host
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, TableFormat, check_output
 from infctl.cli.output.records import print_document
 from infctl.cli.progress import parse_duration, print_progress
 from infctl.cli.runner import run_async
 from infctl.cli.token_input import TokenArgument, TokenFile, read_token
 from infctl.cli.tree import LazyGroup, leaf
-from infctl.client.connect import ClusterTarget
 from infctl.client.diagnose.cluster_status import read_status
-from infctl.client.hosts import setup, snapshots
+from infctl.client.hosts import setup
 from infctl.client.hosts.agent import Agent
 from infctl.client.hosts.state import (
     CLIENT_PORT,
     FOLDER,
     ClusterInfo,
-    lock_host,
     require_state,
 )
 from infctl.client.hosts.tokens import parse_token
 from infctl.client.ops.auth_certs import parse_address
-from infctl.config.host_address import host_address, in_url
-from infctl.domain.errors import ConfigError, StoreUnavailable, UsageError
+from infctl.config.host_address import in_url
+from infctl.domain.errors import StoreUnavailable, UsageError
 from infctl.domain.ids import check_name
 
-T = TypeVar("T")
 MIN_CERTIFICATE_SECONDS = 60.0  # half of it must hold several tries to renew
 
 INIT = """Make this host a cluster.
@@ -67,24 +63,6 @@ It exits with 3 if etcd has no quorum.
 Examples:
   infctl cluster status -o json
 """
-SNAPSHOT = """Take a snapshot of etcd on this control host.
-
-It prints the file's path. Unlike a scheduled snapshot, this one is never deleted.
-
-\b
-Examples:
-  infctl cluster snapshot
-"""
-RESTORE = """Restore etcd, or recover from a lost quorum.
-
-Run it on one control host, which becomes the only etcd member; the others join it by themselves. Without FILE it uses
-this host's own data. Engines keep running, and hosts, users, tokens and API keys stay as they are now. After a restore
-from FILE the controller is paused, and `infctl doctor` shows where the snapshot differs from what runs.
-
-\b
-Examples:
-  infctl cluster restore before-upgrade.db --confirm default
-"""
 LEAVE = """Clean up a host that was removed.
 
 Run `infctl delete node/NAME` first. This stops the host's engines and services, and deletes its keys, configuration and
@@ -103,10 +81,6 @@ Examples:
   infctl cluster agent
 """
 
-Name = Annotated[str, typer.Option("--name", metavar="NAME", help="The node's name; by default the host's.")]
-Address = Annotated[str, typer.Option("--address", metavar="IP", help="Where the other hosts reach this one.")]
-Force = Annotated[bool, typer.Option("--force", help="Pass --force to infctl-noded install.")]
-
 
 def command() -> Any:
     pages: dict[Callable[..., None], str] = {
@@ -121,30 +95,6 @@ def command() -> Any:
     return LazyGroup(
         "cluster", help=summary, synonyms={"create": "init", "reset": "leave"}, sections={"Commands": commands}
     )
-
-
-def _change_host(work: Callable[[], Awaitable[T]]) -> T:
-    async def run() -> T:
-        async with lock_host():
-            return await work()
-
-    os.umask(0o022)  # the services' users must reach their files; secrets get their own modes
-    try:
-        return run_async(run())
-    except OSError as error:
-        raise ConfigError(str(error), hint="fix that, and run the command again") from None
-
-
-def _check_address(address: str) -> str:
-    try:
-        return host_address(address) if address else ""
-    except ValueError as error:
-        raise UsageError(f"--address: {error}") from None
-
-
-def _confirm(question: str, name: str, confirm: str) -> None:
-    target = ClusterTarget((), name, "this host")
-    confirm_change(question, Risk.HIGH, name, ConfirmFlags(confirm=confirm), target, ask_reason=False)
 
 
 def init(
@@ -173,8 +123,8 @@ def init(
     )
     if settings.certificate_seconds < MIN_CERTIFICATE_SECONDS:
         raise UsageError("--certificate-lifetime: it must be at least a minute")
-    options = setup.HostOptions(name, _check_address(address), dry_run, force, print_progress)
-    if tokens := _change_host(lambda: setup.init(options, settings)):
+    options = setup.HostOptions(name, check_address(address), dry_run, force, print_progress)
+    if tokens := change_host(lambda: setup.init(options, settings)):
         io.out(f"The gateway is at https://{in_url(require_state().address)}:{CLIENT_PORT}")
         io.out(f"Its CA is {FOLDER}/ca.pem, and a first API key is in {setup.FIRST_KEY}")
     for token in tokens:
@@ -190,8 +140,8 @@ def join(
     force: Force = False,
 ) -> None:
     parsed = parse_token(read_token(token, token_file))
-    options = setup.HostOptions(name or parsed.name, _check_address(address), dry_run, force, print_progress)
-    _change_host(lambda: setup.join(options, parsed))
+    options = setup.HostOptions(name or parsed.name, check_address(address), dry_run, force, print_progress)
+    change_host(lambda: setup.join(options, parsed))
 
 
 def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
@@ -207,24 +157,6 @@ def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
         raise StoreUnavailable(f"no quorum can be reached: {document['problem']}", hint=hint)
 
 
-def snapshot() -> None:
-    io.out(str(_change_host(lambda: snapshots.take(require_state(control=True), "manual"))))
-
-
-def restore(
-    file: Annotated[str | None, typer.Argument(metavar="[FILE]", show_default=False)] = None,
-    confirm: Confirm = "",
-    force: Force = False,
-) -> None:
-    if file == "":
-        raise UsageError("FILE is empty", hint="name a snapshot, or leave it out to use this host's own data")
-    source = file or "this host's own"
-    _confirm(f"Replace the data of all etcd members with {source}?", require_state(control=True).cluster.name, confirm)
-    path = Path(file).expanduser().absolute() if file else None
-    _change_host(lambda: snapshots.restore(require_state(), path, print_progress, force=force))
-    io.out("next: infctl doctor" + (", then infctl controller resume" if file else ""))
-
-
 def leave(
     confirm: Confirm = "",
     force: Annotated[
@@ -235,8 +167,8 @@ def leave(
     if not force:
         run_async(setup.check_removed(state))
     consequence = "" if state.other_controls else " This ends the cluster, and deletes its CA."
-    _confirm(f"Stop this host's engines and delete its data?{consequence}", state.name, confirm)
-    _change_host(lambda: setup.leave(state))
+    confirm_on_host(f"Stop this host's engines and delete its data?{consequence}", state.name, confirm)
+    change_host(lambda: setup.leave(state))
     io.out(f"{state.name} has left the cluster")
 
 

@@ -1,0 +1,48 @@
+"""What the commands share that change this host as root."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from typing import Annotated, TypeVar
+
+import typer
+
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.runner import run_async
+from infctl.client.connect import ClusterTarget
+from infctl.client.hosts.state import (
+    lock_host,
+)
+from infctl.config.host_address import host_address
+from infctl.domain.errors import ConfigError, UsageError
+
+T = TypeVar("T")
+
+Name = Annotated[str, typer.Option("--name", metavar="NAME", help="The node's name; by default the host's.")]
+Address = Annotated[str, typer.Option("--address", metavar="IP", help="Where the other hosts reach this one.")]
+Force = Annotated[bool, typer.Option("--force", help="Pass --force to infctl-noded install.")]
+
+
+def change_host(work: Callable[[], Awaitable[T]]) -> T:
+    async def run() -> T:
+        async with lock_host():
+            return await work()
+
+    os.umask(0o022)  # the services' users must reach their files; secrets get their own modes
+    try:
+        return run_async(run())
+    except OSError as error:
+        raise ConfigError(str(error), hint="fix that, and run the command again") from None
+
+
+def check_address(address: str) -> str:
+    try:
+        return host_address(address) if address else ""
+    except ValueError as error:
+        raise UsageError(f"--address: {error}") from None
+
+
+def confirm_on_host(question: str, name: str, confirm: str) -> None:
+    target = ClusterTarget((), name, "this host")
+    confirm_change(question, Risk.HIGH, name, ConfirmFlags(confirm=confirm), target, ask_reason=False)
