@@ -79,3 +79,5 @@ async def test_clients_do_not_wait_for_a_gateway_that_never_accepts(monkeypatch)
             await reader.read()
         with pytest.raises(ConnectionRefusedError):
             await asyncio.open_connection(host, number)
+        of_gateway.listen()  # it starts after all
+        assert of_gateway.getsockname() == (host, number)

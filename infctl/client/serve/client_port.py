@@ -14,12 +14,21 @@ from infctl.domain.errors import ConfigError, Conflict
 START_SECONDS = 45.0  # a slow start takes 17 s, and proxies commonly give up after 60 s
 
 
+def _find_free_port(host: str) -> int:
+    """A socket that was bound to port 0 would give its port up when it is shut down."""
+    sockets = bind((host, 0), "--port")
+    port: int = sockets[0].getsockname()[1]
+    for sock in sockets:
+        sock.close()
+    return port
+
+
 class ClientPort:
     """Raises ConfigError if the gateway could not listen, before any model is loaded."""
 
     def __init__(self, host: str, port: int) -> None:
         try:
-            self.sockets = tuple(bind((host, port), "--port"))
+            self.sockets = tuple(bind((host, port or _find_free_port(host)), "--port"))
         except (Conflict, TypeError, UnicodeError) as error:
             reason = str(getattr(error.__context__, "strerror", None) or error).partition(" (while")[0]
             message = f"cannot listen on {in_url(host)}:{port}: {reason}"
