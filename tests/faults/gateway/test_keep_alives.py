@@ -29,8 +29,9 @@ BODIES = {
 class Reader:
     """`times` has that of the request, and then that of each event."""
 
-    def __init__(self, url, path, version=aiohttp.HttpVersion11, headers=None):
+    def __init__(self, url, path, version=aiohttp.HttpVersion11, headers=None, **fields):
         self.path = path
+        self.body = COMMON | BODIES[path] | fields
         self.events = []
         self.times = [time.monotonic()]
         self.task = asyncio.create_task(self._read(url, version, headers))
@@ -38,7 +39,7 @@ class Reader:
     async def _read(self, url, version, headers):
         async with (
             aiohttp.ClientSession(version=version, timeout=aiohttp.ClientTimeout()) as http,
-            http.post(url + self.path, json=COMMON | BODIES[self.path], headers=headers) as response,
+            http.post(url + self.path, json=self.body, headers=headers) as response,
         ):
             assert response.status == 200
             async for line in response.content:
@@ -154,3 +155,39 @@ async def test_only_one_of_two_waiting_requests_with_the_same_key_runs(tmp_path)
         assert refused.events[-1]["error"]["retryable"]
         assert (await send()).events[0]["id"] == served.events[0]["id"]
         assert served.read_answer()[1] == 200
+
+
+async def test_the_id_in_an_early_keep_alive_names_the_request(tmp_path):
+    async with one_group(tmp_path, delay=100, keep_alive=15) as cluster, aiohttp.ClientSession(cluster.url) as http:
+        await kill_engine(cluster)
+        aborted, cancelled = readers = [Reader(cluster.url, "/v1/completions") for _ in range(2)]
+        await until(lambda: all(reader.events for reader in readers), 20, "both have a keep-alive")
+        async with http.post("/abort_request", json={"rid": aborted.events[0]["id"]}) as response:
+            assert await response.json() == {"aborted": 1}
+        async with http.delete("/v1/streams/" + cancelled.events[0]["id"].removeprefix("cmpl-")) as response:
+            assert response.status == 200
+        await asyncio.wait_for(asyncio.gather(aborted.task, cancelled.task), 5)
+    assert aborted.events[-2]["choices"][0]["finish_reason"] == "abort"
+    assert cancelled.events[-1]["error"]["type"] == "cancelled"
+
+
+async def test_a_background_response_exists_once_its_client_has_the_id(tmp_path):
+    async with one_group(tmp_path, delay=40, keep_alive=15) as cluster, aiohttp.ClientSession(cluster.url) as http:
+        await kill_engine(cluster)
+        reader = Reader(cluster.url, "/v1/responses", background=True)
+        await until(lambda: reader.events, 100, "the response is created")
+        reader.task.cancel()
+        await asyncio.sleep(20)
+        async with http.get("/v1/responses/" + reader.events[0]["response"]["id"]) as response:
+            assert (await response.json())["usage"]["output_tokens"] > 0
+
+
+async def test_keep_alives_have_the_continuous_usage(tmp_path):
+    fields = {"n": 1, "stream_options": {"include_usage": True, "continuous_usage_stats": True}}
+    async with one_group(tmp_path, delay=40, keep_alive=15) as cluster:
+        running = Reader(cluster.url, "/v1/chat/completions", **fields)
+        await until(lambda: len(running.events) > 10, 60, "it has tokens")
+        await kill_engine(cluster)
+        for reader in (await Reader(cluster.url, "/v1/chat/completions", **fields).task, await running.task):
+            counts = [event["usage"]["completion_tokens"] for event in reader.events[1:]]
+            assert counts == sorted(counts) and reader.longest_silence <= LONGEST_SILENCE

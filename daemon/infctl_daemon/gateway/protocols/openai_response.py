@@ -70,6 +70,8 @@ class OpenAiResponseEncoder(ResponseEncoder):
         if opening.asks_for_ids:
             return b""
         chunk = cls.make_chunk(opening.rid, opening.request_id, opening.created, opening.model)
+        if opening.has_usage:
+            chunk["usage"] = Usage.of(0, 0)
         return cls._empty_frame(chunk, 0, is_first=is_first)
 
     def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
@@ -77,7 +79,8 @@ class OpenAiResponseEncoder(ResponseEncoder):
             return b""  # after any chunk, infctl's SDK would not send a failed request again
         is_first = number not in self.begun_choices
         self.begun_choices.add(number)
-        return self._empty_frame(self._chunk, number, is_first=is_first)
+        frame = self._empty_frame(self._chunk, number, is_first=is_first)
+        return self._extended[number].with_usage(frame) if self._extended else frame
 
     def skip_start(self) -> None:
         self.begun_choices.add(0)
@@ -160,12 +163,12 @@ class ExtendedChoiceEncoder:
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         self.ids += ids
-        return self._with_usage(self._inner.tokens(ids, text, event_id, comment))
+        return self.with_usage(self._inner.tokens(ids, text, event_id, comment))
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
-        return self._with_usage(self._inner.finish(reason, matched, text))
+        return self.with_usage(self._inner.finish(reason, matched, text))
 
-    def _with_usage(self, frames: bytes) -> bytes:
+    def with_usage(self, frames: bytes) -> bytes:
         if "continuous_usage" not in self._returns:
             return frames
         usage = Usage.of(self.job.prompt_tokens, len(self.ids), self.job.cached, self.reasoning_tokens)

@@ -44,7 +44,7 @@ class Opening(NamedTuple):
     """What is known of a response before its request is prepared. `created` is in epoch seconds.
 
     `rid` is the client's own id, and `echo` has the fields that the Responses API repeats. `asks_for_ids`: the client
-    knows infctl's stream format.
+    knows infctl's stream format. `has_usage`: it expects the usage so far in every chunk.
     """
 
     request_id: str
@@ -53,6 +53,7 @@ class Opening(NamedTuple):
     rid: str = ""
     echo: dict[str, Any] | None = None
     asks_for_ids: bool = False
+    has_usage: bool = False
 
 
 class ChoiceEncoder(Protocol):

@@ -204,13 +204,15 @@ class ClientRoutes:
     def _make_opening(
         self, request: web.Request, parsed: ParsedRequest, target: ResolvedModel, rids: list[str]
     ) -> Opening:
+        request_id = request[ARRIVAL].id = self.pipeline.reserve_id(request, context_of(request))
         return Opening(
-            request_id=self.pipeline.reserve_id(request, context_of(request)),
+            request_id=request_id,
             created=int(time.time()),
             model=target.requested or target.model,
             rid=rids[0] if rids else "",
             echo=parsed.options.echo if isinstance(parsed, ResponsesRequest) else None,
             asks_for_ids=asks_for_ids(request),
+            has_usage=isinstance(parsed, ChatRequest | RequestBatch) and "continuous_usage" in parsed.returns,
         )
 
     async def count_tokens(self, request: web.Request) -> web.StreamResponse:

@@ -30,22 +30,31 @@ class Abort(msgspec.Struct, frozen=True):
     def matches(self, rids: Sequence[str]) -> bool:
         return self.abort_all or (bool(self.rid) and self.rid in rids)
 
+    @property
+    def request_id(self) -> str:
+        """Without an id from the client, a response has ours, perhaps after a prefix such as `chatcmpl-`."""
+        return (self.rid or "").rpartition("-")[2]
+
 
 @dataclass(eq=False, slots=True)
 class Arrival:
-    """A request from when it is parsed. `waiting` is its handler, while that waits for a prompt, room or a launch."""
+    """A request from when it is parsed. `waiting` is its handler, while that waits for a prompt, room or a launch.
+
+    `id` is set once a keep-alive has told it to the client, and `error` once the request is aborted.
+    """
 
     principal: str
     rids: Sequence[str]
+    id: str | None = None
     has_streams: bool = False
-    is_aborted: bool = False
+    error: tuple[ErrorType, str] | None = None
     waiting: asyncio.Task[Any] | None = None
 
-    def abort(self) -> bool:
+    def abort(self, error: tuple[ErrorType, str] = ABORTED) -> bool:
         """Return False if there is nothing to do."""
-        if self.has_streams or self.is_aborted:
+        if self.has_streams or self.error:
             return False
-        self.is_aborted = True
+        self.error = error
         if self.waiting is not None:
             self.waiting.cancel()
         return True
@@ -58,15 +67,15 @@ ARRIVAL = web.RequestKey("arrival", Arrival)
 def abortable(request: web.Request) -> Iterator[None]:
     """Let an abort end a wait before admission, as a disconnect would. Raises ClientError."""
     arrival = request.get(ARRIVAL) or Arrival("", ())  # other routes wait in the same places
-    if arrival.is_aborted:
-        raise ClientError(*ABORTED)
+    if arrival.error:
+        raise ClientError(*arrival.error)
     task = arrival.waiting = asyncio.current_task()
     arrival.has_streams = False  # those of an earlier try have ended
     try:
         yield
     except asyncio.CancelledError:
-        if arrival.is_aborted and task is not None and not task.uncancel():
-            raise ClientError(*ABORTED) from None
+        if (error := arrival.error) and task is not None and not task.uncancel():
+            raise ClientError(*error) from None
         raise
     finally:
         arrival.waiting = None

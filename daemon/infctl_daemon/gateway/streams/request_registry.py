@@ -13,7 +13,7 @@ from typing import Protocol
 
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.model import Variant
-from infctl.domain.request.events import CancelRequested
+from infctl.domain.request.events import CancelRequested, ErrorType
 from infctl.domain.request.machine import RUNNING, Phase
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
@@ -74,8 +74,7 @@ class ClientRequest:
     def abort(self, abort: Abort) -> bool:
         """Cancel the streams whose id in the response matches. Return whether any was running."""
         rids = self.batch.rids
-        # without an id from the client, the response has ours, perhaps after a prefix such as `chatcmpl-`
-        own_id = (abort.rid or "").rpartition("-")[2]
+        own_id = abort.request_id
         was_running = False
         for number, stream in enumerate(self.streams):
             prompt = number // self.batch.per_prompt
@@ -136,6 +135,10 @@ class RequestRegistry(StreamObserver):
     def cancel(self, name: str, principal: Principal) -> str:
         """Cancel the principal's request, or one of its choices. Return its state, or "" if it is not here."""
         client_request = self.find(name)
+        for arrival in self.arrivals if client_request is None else ():
+            if arrival.id == name and principal.may_access(arrival.principal):
+                arrival.abort((ErrorType.CANCELLED, "cancelled by client"))
+                return Phase.CANCELLING.value
         if client_request is None or not principal.may_access(client_request.principal.name):
             return ""
         streams = [stream for stream in client_request.streams if name in (client_request.id, stream.id)]
@@ -150,7 +153,8 @@ class RequestRegistry(StreamObserver):
         """Abort the principal's own requests, or anyone's for an operator, and count them."""
         count = 0
         for arrival in self.arrivals:
-            if principal.may_access(arrival.principal) and abort.matches(arrival.rids):
+            is_named = abort.matches(arrival.rids) or abort.request_id == arrival.id
+            if is_named and principal.may_access(arrival.principal):
                 count += arrival.abort()
         for client_request in list(self._requests.values()):
             if principal.may_access(client_request.principal.name) and client_request.id not in self._ended:

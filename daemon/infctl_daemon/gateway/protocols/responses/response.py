@@ -132,6 +132,8 @@ def _running_response(opening: Opening) -> dict[str, Any]:
 
 def early_keep_alive(opening: Opening, is_first: bool) -> bytes:
     response = _running_response(opening)
+    if response.get("background"):
+        return b""  # after `response.created` its client may leave, and until its admission that would end it
     events = [event(name, response=response, sequence_number=number) for number, name in enumerate(_START_EVENTS)]
     return b"".join(events) if is_first else events[-1]
 
