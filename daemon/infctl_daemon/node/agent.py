@@ -29,6 +29,7 @@ from infctl.domain.errors import ConfigError
 from infctl.domain.group import events as ev
 from infctl.domain.group.restart import RestartPolicy
 from infctl.domain.model import Limits
+from infctl.ports.request_store import RequestStoreCredentials
 from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
@@ -105,6 +106,7 @@ class NodeSettings:
     read_api: ReadApi = ReadApi()
     gpu: GpuSettings = GpuSettings()
     hub: HubSettings = HubSettings()
+    request_store: RequestStoreCredentials | None = None  # None: from the environment
     inherit_env: bool = False
     other_certificates: tuple[TlsFiles, ...] = ()  # only for their expiry metric
     images: ImageSettings = ImageSettings()
@@ -175,7 +177,10 @@ class Agent:
                 address=settings.address,
                 store=store,
                 valkey=RequestStoreFinder(
-                    store, root=keys.root, key=keys.request_store, read_credentials=load_environment_credentials
+                    store,
+                    root=keys.root,
+                    key=keys.request_store,
+                    read_credentials=lambda: settings.request_store or load_environment_credentials(),
                 ),
                 keys=keys,
                 limits=self._limits,

@@ -40,5 +40,6 @@ def check(arguments: argparse.Namespace, file: str) -> CheckedSettings[NodeConfi
             lambda config: try_engine_files(config.engine_tls.files(), choose_address(arguments, config)),
             lambda config: find_etcd(arguments, config),
             lambda config: read_api(arguments, config),
+            lambda config: config.request_store.load_credentials(),
         ),
     )

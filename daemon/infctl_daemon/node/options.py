@@ -113,6 +113,7 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         labels=config.labels,
         other_certificates=tuple(TlsFiles(cert=Path(path)) for path in config.watch_certificates),
         hub=HubSettings(config.hub.cache_dir, Path(config.hub.token_file) if config.hub.token_file else None),
+        request_store=config.request_store.load_credentials() if config.request_store.model_fields_set else None,
         images=ImageSettings(config.images.runtime, tuple(config.images.allowed_mounts)),
         engine_tls=check_files(config.engine_tls.files(), "engineTls", "TLS of engines"),
         engine_user=EngineUser.named(config.engine_user),

@@ -30,8 +30,8 @@ MAX_CALLS = 32  # at a time; each takes a connection to every server that it nee
 TIMEOUT = 2.5  # below the journal's timeout, so that the client itself notices a silent primary and looks again
 SENTINEL_TIMEOUT = 1.0  # they are asked in turn, so a call must outlast the silent ones
 CREDENTIALS_HINT = (
-    "gateways take the password and certificates from requestStore in gateway.yaml; "
-    "infctl and node daemons from INFCTL_REQUEST_STORE_PASSWORD_FILE, _USER, _CA, _CERT and _KEY"
+    "the daemons take the password and certificates from requestStore in their settings, and "
+    "infctl from INFCTL_REQUEST_STORE_PASSWORD_FILE, _USER, _CA, _CERT and _KEY"
 )
 
 

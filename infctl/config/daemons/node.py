@@ -17,6 +17,7 @@ from infctl.config.node_defaults import (
 from infctl.config.sections.gpu import GpuPart
 from infctl.config.sections.limits import LimitsPart
 from infctl.config.sections.read_api import ReadApiPart
+from infctl.config.sections.request_store import CredentialsPart
 from infctl.config.sections.tls import EngineTlsPart, EtcdTlsPart
 from infctl.config.validation.check import Name, Part
 from infctl.config.validation.values import AbsolutePath, LogLevel, MountText
@@ -63,6 +64,7 @@ class NodeConfig(Part):
     engine_tls: EngineTlsPart = Field(default_factory=EngineTlsPart)
     endpoints: list[str] = Field(default_factory=list)
     etcd_tls: EtcdTlsPart = Field(default_factory=EtcdTlsPart)
+    request_store: CredentialsPart = Field(default_factory=CredentialsPart)
     state_dir: str = NodeDefaults.state_dir
     run_dir: str = NodeDefaults.run_dir
     stop_groups_on_exit: bool = NodeDefaults.stop_groups_on_exit

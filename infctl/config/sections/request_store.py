@@ -1,4 +1,4 @@
-"""The `requestStore` section of gateway.yaml."""
+"""The `requestStore` sections of gateway.yaml and node.yaml."""
 
 from __future__ import annotations
 
@@ -11,15 +11,25 @@ from infctl.config.validation.check import Part
 from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
 
 
-class RequestStorePart(Part):
-    """Moves request data from etcd to the Valkey or Redis at `url`. `ca`, `cert` and `key` are PEM files for TLS."""
+class CredentialsPart(Part):
+    """The credentials for Valkey or Redis. `ca`, `cert` and `key` are PEM files for TLS."""
 
-    url: str = ""
     user: str = ""
     password_file: str = ""
     ca: str = ""
     cert: str = ""
     key: str = ""
+
+    def load_credentials(self) -> RequestStoreCredentials:
+        """Raises ConfigError."""
+        tls = (self.ca, self.cert, self.key)
+        return load_credentials(user=self.user, password_file=self.password_file, tls=tls, origin="requestStore")
+
+
+class RequestStorePart(CredentialsPart):
+    """Moves request data from etcd to the Valkey or Redis at `url`. `ca`, `cert` and `key` are PEM files for TLS."""
+
+    url: str = ""
 
     @model_validator(mode="after")
     def _check_url(self) -> Self:
@@ -29,8 +39,4 @@ class RequestStorePart(Part):
 
     def load(self) -> tuple[RequestStoreAddress, RequestStoreCredentials] | None:
         """Return None if request data stays in etcd. Raises ConfigError."""
-        if not self.url:
-            return None
-        tls = (self.ca, self.cert, self.key)
-        credentials = load_credentials(user=self.user, password_file=self.password_file, tls=tls, origin="requestStore")
-        return RequestStoreAddress.parse(self.url), credentials
+        return (RequestStoreAddress.parse(self.url), self.load_credentials()) if self.url else None

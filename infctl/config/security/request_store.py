@@ -1,4 +1,4 @@
-"""The credentials for Valkey. Gateways have them in gateway.yaml; the CLI and node daemons in the environment."""
+"""The credentials for Valkey. The daemons have them in their files, and the CLI in the environment."""
 
 from __future__ import annotations
 
