@@ -43,7 +43,7 @@ def of_part(part: Part, document: Document | None, path: Path_ = ()) -> Iterator
         if isinstance(value, Part):
             yield from of_part(value, document, key_path)
         elif document is not None and key_path in document.lines:
-            yield Value(dotted(key_path), value, f"{document.file}:{document.lines[key_path]}")
+            yield Value(dotted(key_path), value, f"{document.file_of(key_path)}:{document.lines[key_path]}")
         else:
             yield Value(dotted(key_path), value, "default")
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TypeVar
 
+from infctl.config.daemons.overlay import read_documents
 from infctl.config.sections.limits import LimitsPart, timer_problems
 from infctl.config.validation.check import Part, check
-from infctl.config.validation.yaml_source import Document, Problem, fail, parse, read_file
+from infctl.config.validation.yaml_source import Document, Problem, fail
 
 C = TypeVar("C", bound=Part)
 
@@ -25,7 +26,7 @@ def examine(kind: type[C], path: Path) -> tuple[C | None, Document | None, list[
 
     Raises ConfigError if the file is not YAML.
     """
-    documents = parse(read_file(path), str(path))
+    documents = read_documents(path)
     if not documents:
         return kind(), None, []
     document = documents[0]

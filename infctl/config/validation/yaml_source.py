@@ -62,7 +62,10 @@ class Problem:
 
 @dataclass(slots=True)
 class Document:
-    """One YAML document: plain data, the line of each key path, and the spelling of each number and boolean."""
+    """One YAML document: plain data, the line of each key path, and the spelling of each number and boolean.
+
+    `other_files` has the file of each key path that comes from an overlay.
+    """
 
     file: str
     data: Any
@@ -70,6 +73,12 @@ class Document:
     lines: dict[Path_, int] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
     spellings: dict[Path_, str] = field(default_factory=dict)
+    other_files: dict[Path_, str] = field(default_factory=dict)
+
+    def file_of(self, path: Path_) -> str:
+        while path and path not in self.lines:
+            path = path[:-1]
+        return self.other_files.get(path, self.file)
 
     def line_of(self, path: Path_) -> int:
         """Return the line of the key, or of its nearest ancestor in the file."""
@@ -80,7 +89,7 @@ class Document:
         return self.line
 
     def problem(self, path: Path_, message: str, hint: str = "") -> Problem:
-        return Problem(self.file, self.line_of(path), dotted(path), message, hint)
+        return Problem(self.file_of(path), self.line_of(path), dotted(path), message, hint)
 
 
 def dotted(path: Path_) -> str:
