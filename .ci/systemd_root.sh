@@ -12,7 +12,7 @@
 set -euo pipefail
 
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/infctl"
-packages=systemd,systemd-sysv,dbus,python3,procps
+packages=systemd,systemd-sysv,dbus,python3,procps,sudo
 suite="$(. /etc/os-release 2>/dev/null && [ "${ID:-}" = debian ] && echo "${VERSION_CODENAME:-}" || true)"
 suite="${suite:-bookworm}"
 recipe="$suite $packages 1"

@@ -21,7 +21,9 @@ T = TypeVar("T")
 
 Name = Annotated[str, typer.Option("--name", metavar="NAME", help="The node's name; by default the host's.")]
 Address = Annotated[str, typer.Option("--address", metavar="IP", help="Where the other hosts reach this one.")]
-Force = Annotated[bool, typer.Option("--force", help="Pass --force to infctl-noded install.")]
+Force = Annotated[
+    bool, typer.Option("--force", help="Overwrite edited units, and run the services from this installation, uncopied.")
+]
 
 
 def change_host(work: Callable[[], Awaitable[T]]) -> T:

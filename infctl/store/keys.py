@@ -346,6 +346,14 @@ class Keys:
     def api_keys(self) -> str:
         return f"{self.access}keys/"
 
+    @property
+    def settings(self) -> str:
+        return f"{self.access}settings"
+
+    @property
+    def settings_change(self) -> str:
+        return f"{self.access}settings-change"
+
     def parts(self, key: str) -> tuple[str, ...]:
         """Split a key below the root; return () for a key of another cluster."""
         return tuple(key[len(self.root) :].split("/")) if key.startswith(self.root) else ()

@@ -9,12 +9,12 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.commands import cluster_token
+from infctl.cli.commands import cluster_config, cluster_token
 from infctl.cli.commands.cluster_backup import RESTORE, SNAPSHOT, restore, snapshot
 from infctl.cli.host_changes import Address, Force, Name, change_host, check_address, confirm_on_host
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, TableFormat, check_output
 from infctl.cli.output.records import print_document
-from infctl.cli.progress import parse_duration, print_progress
+from infctl.cli.progress import print_progress
 from infctl.cli.runner import run_async
 from infctl.cli.token_input import TokenArgument, TokenFile, read_token
 from infctl.cli.tree import LazyGroup, leaf
@@ -28,21 +28,23 @@ from infctl.client.hosts.state import (
     require_state,
 )
 from infctl.client.hosts.tokens import parse_token
-from infctl.client.ops.auth_certs import parse_address
+from infctl.client.hosts.upgrade import upgrade as upgrade_host
 from infctl.config.host_address import in_url
-from infctl.domain.errors import StoreUnavailable, UsageError
+from infctl.domain.errors import StoreUnavailable
 from infctl.domain.ids import check_name
 
-MIN_CERTIFICATE_SECONDS = 60.0  # half of it must hold several tries to renew
+DEFAULT_CERTIFICATE_SECONDS = 90 * 86400.0  # a host that is off for up to 45 days returns with valid ones
+DEFAULT_SNAPSHOT_SECONDS = 12 * 3600.0  # five of them cover a weekend
 
 INIT = """Make this host a cluster.
 
 It gets etcd, a CA, roles, a node daemon and a gateway under systemd, and you get a context and a first API key. The
-command prints how to add hosts. It needs root, and can be run again after any failure.
+command prints how to add hosts. It needs root, and can be run again after any failure, or with other flags.
+An installation in a home is copied to /opt/infctl.
 
 \b
 Examples:
-  infctl cluster init
+  sudo "$(command -v infctl)" cluster init
   infctl cluster init --address 10.0.0.1 --gateway-name llm.example.com
 """
 JOIN = """Add this host to a cluster.
@@ -63,6 +65,16 @@ It exits with 3 if etcd has no quorum.
 Examples:
   infctl cluster status -o json
 """
+UPGRADE = """Upgrade this host's services.
+
+Install the new version, and run its command with sudo: first on each control host, and then on the workers. It
+validates the configuration and restarts one service at a time. Engines and streams continue. If a service fails, all go
+back.
+
+\b
+Examples:
+  sudo "$(command -v infctl)" cluster upgrade
+"""
 LEAVE = """Clean up a host that was removed.
 
 Run `infctl delete node/NAME` first. This stops the host's engines and services, and deletes its keys, configuration and
@@ -72,7 +84,7 @@ etcd data. Snapshots and models stay. On the last control host, it ends the clus
 Examples:
   infctl cluster leave --confirm gpu-3
 """
-AGENT = """Run the service that renews certificates.
+AGENT = """Run the service that renews certificates and applies settings.
 
 systemd starts it as infctl-cluster. On a control host it also serves joins and takes snapshots.
 
@@ -84,13 +96,15 @@ Examples:
 
 def command() -> Any:
     pages: dict[Callable[..., None], str] = {
-        init: INIT, join: JOIN, status: STATUS, snapshot: SNAPSHOT, restore: RESTORE, leave: LEAVE, agent: AGENT,
+        init: INIT, join: JOIN, status: STATUS, upgrade: UPGRADE, snapshot: SNAPSHOT, restore: RESTORE, leave: LEAVE,
+        agent: AGENT,
     }  # fmt: skip
     commands: dict[str, tuple[str, Callable[[], Any]]] = {
         function.__name__: (page.partition("\n")[0], partial(leaf, function.__name__, function, page))
         for function, page in pages.items()
     }
     commands["token"] = ("Manage tokens for join and login.", cluster_token.command)
+    commands["config"] = (cluster_config.SUMMARY, cluster_config.command)
     summary = "Set up a cluster under systemd, and keep it alive."
     return LazyGroup(
         "cluster", help=summary, synonyms={"create": "init", "reset": "leave"}, sections={"Commands": commands}
@@ -100,31 +114,42 @@ def command() -> Any:
 def init(
     name: Name = "",
     address: Address = "",
-    cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="The cluster's name.")] = "default",
+    cluster: Annotated[
+        str, typer.Option("--cluster", metavar="NAME", help="The cluster's name; by default `default`.")
+    ] = "",
     gateway_names: Annotated[
         list[str] | None,
         typer.Option("--gateway-name", metavar="HOST", help="A further name or address of all gateways. Repeatable."),
     ] = None,
     lifetime: Annotated[
-        str, typer.Option("--certificate-lifetime", metavar="TIME", help="Hosts renew theirs after half of it.")
-    ] = "90d",
+        str | None,
+        typer.Option("--certificate-lifetime", metavar="TIME", help="By default 90d. Hosts renew after half of it."),
+    ] = None,
     interval: Annotated[
-        str, typer.Option("--snapshot-interval", metavar="TIME", help="Each control host keeps five snapshots.")
-    ] = "12h",
+        str | None,
+        typer.Option("--snapshot-interval", metavar="TIME", help="By default 12h. Each control host keeps five."),
+    ] = None,
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
+    flags = {
+        "gatewayNames": (",".join(gateway_names) if gateway_names else None, "--gateway-name"),
+        "certificateLifetime": (lifetime, "--certificate-lifetime"),
+        "snapshotInterval": (interval, "--snapshot-interval"),
+    }
+    given = {
+        key: cluster_config.parse_setting(key, text, flag) for key, (text, flag) in flags.items() if text is not None
+    }
     settings = ClusterInfo(
-        name=check_name(cluster, "--cluster"),
+        name=cluster and check_name(cluster, "--cluster"),
         controls=[],
-        certificate_seconds=parse_duration(lifetime, "--certificate-lifetime", max_days=365),
-        snapshot_seconds=parse_duration(interval, "--snapshot-interval", max_days=365),
-        gateway_names=[str(parse_address("gateway-name", host.lower()).value) for host in gateway_names or ()],
+        certificate_seconds=given.get("certificateLifetime", DEFAULT_CERTIFICATE_SECONDS),
+        snapshot_seconds=given.get("snapshotInterval", DEFAULT_SNAPSHOT_SECONDS),
+        gateway_names=given.get("gatewayNames", []),
     )
-    if settings.certificate_seconds < MIN_CERTIFICATE_SECONDS:
-        raise UsageError("--certificate-lifetime: it must be at least a minute")
     options = setup.HostOptions(name, check_address(address), dry_run, force, print_progress)
     if tokens := change_host(lambda: setup.init(options, settings)):
+        run_async(setup.apply_flags(given, print_progress))
         io.out(f"The gateway is at https://{in_url(require_state().address)}:{CLIENT_PORT}")
         io.out(f"Its CA is {FOLDER}/ca.pem, and a first API key is in {setup.FIRST_KEY}")
     for token in tokens:
@@ -155,6 +180,10 @@ def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
     if not document["quorum"]:
         hint = "start the members that are down; see docs/operate/runbooks/etcd-member.md"
         raise StoreUnavailable(f"no quorum can be reached: {document['problem']}", hint=hint)
+
+
+def upgrade(dry_run: DryRun = False, force: Force = False) -> None:
+    change_host(lambda: upgrade_host(require_state(), print_progress, dry_run=dry_run, force=force))
 
 
 def leave(

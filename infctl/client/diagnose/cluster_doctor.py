@@ -40,6 +40,7 @@ from infctl.view.doctor import component_checks, request_store_checks, serving_c
 from infctl.view.doctor import state_checks as state
 from infctl.view.doctor import store_checks as store_side
 from infctl.view.doctor.cluster_report import Check, worst
+from infctl.view.doctor.settings_checks import check_settings
 from infctl.view.state.snapshot import Snapshot
 
 PROBE_TIMEOUT_S = 3.0
@@ -123,10 +124,11 @@ async def _examine(
         *request_store_checks.check_gateways(snapshot),
         *await _check_certificates(cluster_target, files, snapshot, identities),
         *store_side.check_snapshots(identities),
+        *check_settings(identities),
         *state.check_clocks(clocks, len(group_workers(snapshot.gateways)) + len(snapshot.node_leases)),
         *state.check_leases(leases),
         *state.check_timers(snapshot),
-        state.check_versions(snapshot, __version__),
+        state.check_versions(snapshot, __version__, identities),
         *state.check_plugin(snapshot),
         *state.check_kv_stores(snapshot),
         *state.check_pools(snapshot),

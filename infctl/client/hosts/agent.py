@@ -1,4 +1,4 @@
-"""`infctl cluster agent`: keeps a host's certificates, etcd endpoints and API keys current.
+"""`infctl cluster agent`: keeps a host's certificates, etcd endpoints, settings and API keys current.
 
 On a control host it also serves joins, completes removals, takes snapshots and follows a restore. Invariants: requests
 never depend on it; a job that fails is logged once, tried again, and holds up no other.
@@ -7,8 +7,11 @@ never depend on it; a job that fails is logged once, tried again, and holds up n
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import os
 import random
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,7 +19,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from infctl import __version__
-from infctl.client.hosts import api, certificates, etcd_member, snapshots, units
+from infctl.client.hosts import api, certificates, etcd_member, settings_files, snapshots, units
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.server import JoinServer
 from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, lock_host, require_state
@@ -24,10 +27,13 @@ from infctl.client.ops.identities import list_controls, list_identities
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import InfctlError, NodeUnreachable, StoreUnavailable
 from infctl.store.records.access import HostReport
+from infctl.store.records.settings import Settings
 
 CONTROL_SECONDS = 2.0  # until a revoked key is refused
 WORKER_SECONDS = 5.0  # well below a gateway's grace for a lost lease, which a restore must not outlast
 SNAPSHOT_RETRY_SECONDS = 15.0  # a new member has a quorum by then
+BOOT_WAIT_SECONDS = 15.0  # enough for the network and an election; then the daemons start with the settings they have
+SETTINGS_RETRY_SECONDS = 300.0  # each try may restart a daemon twice
 LEARNER_SECONDS = etcd_member.STEP_SECONDS + 30.0  # its join has given up or was killed
 
 
@@ -40,19 +46,36 @@ class Agent:
         self._learners: dict[int, float] = {}  # when each was first seen
         self._problems: dict[str, str] = {}
         self._last_snapshot_at: float | None = None  # on the monotonic clock, since the wall clock can jump
+        self._settings_id = ""  # of the last try
+        self._settings_problem = ""
+        self._settings_retry_at = 0.0
+        self._is_current = asyncio.Event()
 
     async def run(self) -> None:
         state = require_state()
+        if state.unfinished:  # the command that starts us sees to the settings
+            self._is_current.set()
         if not state.is_control:
-            return await self._repeat("sync", self._sync_worker, WORKER_SECONDS)
+            await asyncio.gather(self._let_daemons_start(), self._repeat("sync", self._sync_worker, WORKER_SECONDS))
+            return
         await self._renew_control(state)
         await self._server.open(state.address)
         await asyncio.gather(
+            self._let_daemons_start(),
+            self._repeat("settings", self._sync_settings, CONTROL_SECONDS),
             self._repeat("renewal", self._renew_control, CONTROL_SECONDS),
             self._repeat("restore", self._follow_restore, CONTROL_SECONDS),
             self._repeat("sync", self._sync_control, CONTROL_SECONDS),
             self._repeat("snapshot", self._take_snapshot, SNAPSHOT_RETRY_SECONDS),
         )
+
+    async def _let_daemons_start(self) -> None:
+        """systemd starts them once we are ready."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._is_current.wait(), BOOT_WAIT_SECONDS)
+        if address := os.environ.pop("NOTIFY_SOCKET", ""):
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
+                notify.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
 
     async def _repeat(self, name: str, job: Callable[[HostState], Awaitable[None]], interval: float) -> None:
         while True:
@@ -69,11 +92,16 @@ class Agent:
             await asyncio.sleep(interval)
 
     def _build_report(self, state: HostState) -> HostReport:
+        values, overridden = settings_files.read_values(state)
         return HostReport(
             version=__version__,
             certificates=certificates.read_expiries(state.kind),
             snapshot_at=snapshots.last_taken_at() if state.is_control else 0.0,
             snapshot_problem=self._problems.get("snapshot", ""),
+            settings=values,
+            settings_id=self._settings_id,
+            settings_problem=self._settings_problem,
+            overridden=overridden,
         )
 
     async def _sync_worker(self, state: HostState) -> None:
@@ -84,6 +112,38 @@ class Agent:
         if reply.files:
             await self._save_certificates(state, reply.files)
         await self._adopt(state, reply.cluster)
+        await self._take_settings(state, reply.settings)
+
+    async def _sync_settings(self, state: HostState) -> None:
+        settings, is_new = await self._get_registry().read_settings(state.identity)
+        await self._take_settings(state, settings, is_new=is_new)
+
+    async def _take_settings(self, state: HostState, settings: Settings | None, *, is_new: bool = False) -> None:
+        """A failure is kept for the report."""
+        if settings is not None and (settings.id != self._settings_id or time.monotonic() >= self._settings_retry_at):
+            problem = ""
+            try:
+                await self._apply_settings(state, settings, is_new=is_new)
+            except (InfctlError, OSError) as error:
+                problem = str(error)
+                self._log(f"settings: {problem}")
+            self._settings_id = settings.id
+            self._settings_problem = problem
+            self._settings_retry_at = time.monotonic() + SETTINGS_RETRY_SECONDS if problem else 0.0
+        self._is_current.set()
+
+    async def _apply_settings(self, state: HostState, settings: Settings, *, is_new: bool) -> None:
+        if state.is_control and state.cluster.with_settings(settings) != state.cluster:
+            async with lock_host():
+                state = require_state()
+                state.cluster = state.cluster.with_settings(settings)
+                certificates.sign_own(state)  # the gateway loads its new names by itself
+                state.save()
+        if outdated := settings_files.list_outdated(state, settings):
+            self._log(f"applying the settings {settings.id} for {' and '.join(outdated)}")
+            async with lock_host():
+                await settings_files.apply(state, settings, is_new=is_new)
+        settings_files.prune(state, settings)
 
     async def _renew_control(self, state: HostState) -> None:
         if _is_renewal_due(state):
@@ -138,6 +198,8 @@ class Agent:
             return
         save_access(registry, records)  # also on a removed host, whose gateway serves until it leaves
         await registry.check_in(api.build_request(state, report=self._build_report(state)))
+        if registry.keys.settings not in records:  # 0.4.0 has made the cluster
+            await registry.create_settings(state.cluster)
         controls = list_controls(await list_identities(registry.store, registry.keys))
         await self._adopt(state, replace(state.cluster, controls=controls or state.cluster.controls))
         await self._remove_stale_learners(registry)

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import errno
 import socket
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -59,7 +58,7 @@ def list_files(state: HostState) -> list[Path]:
     return [FOLDER / name for name in names]
 
 
-async def check_host(state: HostState, warn: Callable[[str], None], *, force: bool) -> None:
+async def check_host(state: HostState, warn: Callable[[str], None]) -> None:
     check_name(state.name, "--name")
     parse_address("name", state.name)
     if not Path("/run/systemd/system").exists():
@@ -69,8 +68,6 @@ async def check_host(state: HostState, warn: Callable[[str], None], *, force: bo
     if state.is_control:
         for warning in etcd_member.find_programs().warnings:
             warn(f"warning: {warning}")
-        with tempfile.TemporaryDirectory() as root:  # it checks that the gateway's user can run this installation
-            await units.install_daemon("--gateway", "--root", root, force=force)
 
 
 async def _check_unused(state: HostState) -> None:

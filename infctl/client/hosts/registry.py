@@ -13,7 +13,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.adapters.etcd.auth import EtcdAuth
 from infctl.client.hosts.certificates import tls_files
-from infctl.client.hosts.state import ETCD_PEER_PORT, ETCD_PORT, Request, digest_of
+from infctl.client.hosts.state import ETCD_PEER_PORT, ETCD_PORT, ClusterInfo, Request, digest_of
 from infctl.client.hosts.tokens import DEFAULT_TTL, token_key
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.auth_init import grant_access
@@ -25,9 +25,10 @@ from infctl.ports.store import Compare, Delete, Put
 from infctl.store.codec import decode, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.records.access import CONTROL, HOST_KINDS, Identity, TokenRecord
+from infctl.store.records.settings import NODE, Settings, SettingsChange
 from infctl.store.roles import Role
 
-Access = dict[str, str]  # all identities, tokens and API keys, by key
+Access = dict[str, str]  # all identities, tokens, API keys and settings, by key
 
 _OUR_USER = re.compile(r"[a-z]+@.+\+[0-9a-f]{16}")  # an operator may have added others
 _TOKEN_HINT = "make a new one with infctl cluster token new"
@@ -109,6 +110,31 @@ class Registry:
             await self.store.txn([Compare.unchanged(kv.key, kv.mod_revision)], [Put(kv.key, value)])
         return stored.record
 
+    async def create_settings(self, cluster: ClusterInfo) -> None:
+        """Store the first settings, unless there are some."""
+        settings = Settings(
+            id="first",
+            gateway_names=cluster.gateway_names,
+            certificate_seconds=cluster.certificate_seconds,
+            snapshot_seconds=cluster.snapshot_seconds,
+        )
+        await self.store.txn([Compare.absent(self.keys.settings)], [Put(self.keys.settings, encode(settings))])
+
+    async def read_settings(self, host: Identity) -> tuple[Settings | None, bool]:
+        """Return those for this host, and whether they are part of an unfinished change. None: it keeps its own."""
+        values = {kv.key: kv.value for kv in (await self.store.range(self.keys.settings)).kvs}  # at one revision
+        if self.keys.settings not in values:
+            return None, False
+        settings = decode(Settings, values[self.keys.settings])
+        is_new = False
+        if self.keys.settings_change in values:
+            change = decode(SettingsChange, values[self.keys.settings_change])
+            if is_new := host.name in change.hosts:
+                settings = change.settings
+        if host.kind != CONTROL:
+            settings = replace(settings, daemons={NODE: settings.of(NODE)})
+        return settings, is_new
+
     async def reconcile(self) -> None:
         existing = await self.auth.users()  # first, because an identity is stored before its users
         identities = await list_identities(self.store, self.keys)
@@ -139,7 +165,7 @@ class Registry:
 
     async def export_access(self) -> Access:
         listings = [await self.store.range(prefix) for prefix in (self.keys.identities, self.keys.access)]
-        return {kv.key: kv.value.decode() for listing in listings for kv in listing.kvs}
+        return {kv.key: kv.value.decode() for listing in listings for kv in listing.kvs if not kv.lease}
 
     async def import_access(self, records: Access) -> None:
         """Replace the stored ones, so that a restore neither locks a new host out nor revives a revoked key."""

@@ -28,7 +28,7 @@ from infctl.domain.errors import InfctlError, PermissionDenied, StoreUnavailable
 from infctl.store.records.access import CONTROL, HOST_KINDS, WORKER
 from infctl.store.roles import Role
 
-_MAX_BODY_BYTES = 16384  # six signing requests have 3 kB
+_MAX_BODY_BYTES = 16384  # six signing requests have 3 kB, and a worker's report of its settings at most 8
 _READ_SECONDS = 10.0  # as for the node API
 _SHARED_FILES = {
     CONTROL: ("ca.key", "tokens", "operator.token", "viewer.token"),
@@ -69,7 +69,7 @@ class JoinServer:
     async def _answer(self, http: web.Request, state: HostState) -> Reply:
         action = http.match_info["action"]
         if action == "info":
-            return Reply(cluster=state.cluster)
+            return Reply(cluster=state.cluster, version=__version__)
         if state.unfinished:
             raise StoreUnavailable(f"its infctl cluster {state.unfinished} has not finished")
         try:
@@ -80,7 +80,8 @@ class JoinServer:
         if action == "sync":
             identity = await registry.check_in(request)
             files = certificates.sign(identity, state.cluster, request.signing_requests)
-            return Reply(cluster=state.cluster, files=files)
+            settings = (await registry.read_settings(identity))[0] if identity.kind in HOST_KINDS else None
+            return Reply(cluster=state.cluster, files=files, settings=settings)
         identity = await registry.check_newcomer(request)
         if identity.kind in HOST_KINDS and identity.address != http.remote:
             hint = "hosts must reach each other without NAT; choose another --address"

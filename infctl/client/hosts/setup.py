@@ -16,16 +16,30 @@ from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
 from infctl import __version__
-from infctl.client.hosts import api, certificates, etcd_member, preflight, snapshots, units
+from infctl.client.hosts import (
+    api,
+    certificates,
+    etcd_member,
+    preflight,
+    services,
+    settings_files,
+    snapshots,
+    sudo_user,
+    units,
+)
 from infctl.client.hosts.agent import save_access
 from infctl.client.hosts.etcd_member import retry
 from infctl.client.hosts.registry import Registry
-from infctl.client.hosts.state import FOLDER, STATE_FILE, ClusterInfo, HostState, digest_of, read_state
+from infctl.client.hosts.settings_edit import CLUSTER_KEYS
+from infctl.client.hosts.settings_rollout import change_settings
+from infctl.client.hosts.state import FOLDER, STATE_FILE, ClusterInfo, HostState, digest_of, read_state, require_state
 from infctl.client.hosts.tokens import Token, create_token
 from infctl.client.local.containers import remove_containers
 from infctl.client.local.processes import read_engine_processes, send, wait_gone
@@ -89,24 +103,38 @@ def _begin(state: HostState, options: HostOptions) -> bool:
 
 
 async def _finish(state: HostState, options: HostOptions) -> None:
+    is_new = bool(state.unfinished)
     if state.is_control:
         async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
-            request = api.build_request(state, report=HostReport(version=__version__))
+            request = api.build_request(state, report=HostReport(version=__version__, settings={}) if is_new else None)
             await retry("reach etcd", lambda: registry.check_in(request))
             save_access(registry, await retry("read the API keys", registry.export_access))
+            settings, _ = await retry("read the settings", lambda: registry.read_settings(state.identity))
         units.write_context(state, make_current=True)
-    await units.install(state, force=options.force)
+    else:
+        call = partial(api.call, state.cluster.controls, (FOLDER / "ca.pem").read_text(), "sync")
+        settings = (await retry("read the settings", lambda: call(api.build_request(state)))).settings
+    python = await services.install(state, settings, options.on_progress, force=options.force)
     state.unfinished = ""
     state.save()
     await retry("register the node", lambda: preflight.check_registered(state), "see journalctl -u infctl-noded")
+    if state.is_control:
+        await sudo_user.log_in(state, python, options.on_progress, is_new_host=is_new)
     options.on_progress(f"node/{state.name} is in the cluster")
 
 
 async def init(options: HostOptions, cluster: ClusterInfo) -> list[Token]:
-    """Return a worker and a control token. Raises InfctlError or OSError."""
+    """Return a worker and a control token. Of `cluster`, a second run uses only the name, which may be empty.
+
+    Raises InfctlError or OSError.
+    """
     state = _resume(options, CONTROL, is_founder=True) or _new_state(options, CONTROL, cluster, "init")
-    state.cluster = replace(state.cluster, controls=state.cluster.controls or [state.address])
-    await preflight.check_host(state, options.on_progress, force=options.force)
+    if cluster.name not in ("", state.cluster.name):
+        raise Conflict(f"this host's cluster is named {state.cluster.name}", hint="a name cannot be changed")
+    state.cluster = replace(
+        state.cluster, name=state.cluster.name or "default", controls=state.cluster.controls or [state.address]
+    )
+    await preflight.check_host(state, options.on_progress)
     if not _begin(state, options):
         return []
     async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
@@ -123,6 +151,15 @@ async def init(options: HostOptions, cluster: ClusterInfo) -> list[Token]:
         await retry("start the agent", lambda: api.call([state.address], ca, "sync", request), "see its journal")
         controls = state.cluster.controls
         return [await create_token(registry.store, registry.keys, kind, controls, ca) for kind in HOST_KINDS]
+
+
+async def apply_flags(changes: dict[str, Any], on_progress: Callable[[str], None]) -> None:
+    """Change the settings in which a second `init` differs. The host must not be locked. Raises InfctlError."""
+    state = require_state()
+    if all(getattr(state.cluster, CLUSTER_KEYS[key]) == value for key, value in changes.items()):
+        return
+    async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
+        await change_settings(registry.store, registry.keys, changes, on_progress)
 
 
 def _create_secrets() -> None:
@@ -142,6 +179,7 @@ async def _set_up_etcd(registry: Registry, state: HostState) -> None:
     await registry.auth.grant_role("root", "root")
     await registry.auth.enable()
     await registry.register(state.identity)
+    await registry.create_settings(state.cluster)
     await registry.store.put(registry.keys.dedicated, b"{}")
     await registry.store.put(registry.keys.ca_digest, snapshots.read_ca_digest())
     await store_key(registry.store, registry.keys, {"name": "first", "sha256": digest_of(FIRST_KEY.read_text())})
@@ -157,7 +195,7 @@ async def join(options: HostOptions, token: Token) -> None:
         raise Conflict("this host is in another cluster", hint="run infctl cluster leave first")
     cluster = (await api.call([control], ca, "info")).cluster
     state = state or _new_state(options, token.kind, cluster, "join")
-    await preflight.check_host(state, options.on_progress, force=options.force)
+    await preflight.check_host(state, options.on_progress)
     controls = [control, *cluster.controls]
     request = api.build_request(state, token=token.secret)
     with preflight.listen_as_member(state):
@@ -209,7 +247,7 @@ async def leave(state: HostState) -> None:
         send(engine, signal.SIGKILL)
     await wait_gone(engines, 30.0)
     await remove_containers(node_state)
-    folders = [Path(NodeDefaults.state_dir), Path(NodeDefaults.run_dir)]
+    folders = [Path(NodeDefaults.state_dir), Path(NodeDefaults.run_dir), settings_files.FILES]
     if state.is_control:
         data = etcd_member.DATA
         folders += [Path("/var/lib/infctl/gateway"), etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
@@ -218,5 +256,5 @@ async def leave(state: HostState) -> None:
         remove_context(state.cluster.name, Path(state.contexts_file))
     for folder in folders:
         shutil.rmtree(folder, ignore_errors=True)
-    for path in (*preflight.list_files(state), FOLDER / STATE_FILE):
+    for path in (*preflight.list_files(state), *FOLDER.glob("*.cluster.yaml"), FOLDER / STATE_FILE):
         path.unlink(missing_ok=True)

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from infctl.client.hosts import certificates, etcd_member, preflight, units
+from infctl.client.hosts import certificates, etcd_member, preflight, services, units
 from infctl.client.hosts.etcd_member import DATA, PROGRAMS
 from infctl.client.hosts.registry import Registry, peer_url
 from infctl.client.hosts.state import ETCD_PORT, FOLDER, STATE_FILE, HostState
@@ -135,7 +135,7 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
     on_progress("stopping etcd on all control hosts; engines and gateways keep serving")
     await etcd_member.stop()
     if access is None:
-        await units.install(state, force=force)
+        await services.install(state, None, on_progress, force=force)
         units.write_context(state, make_current=True)
     await units.run("systemctl", "start", units.AGENT)  # which tells the others
     hint = "run systemctl stop etcd there, and this command again"

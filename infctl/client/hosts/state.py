@@ -16,6 +16,7 @@ from infctl.config.host_address import in_url
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import ConfigError, Conflict, NotFound, PermissionDenied
 from infctl.store.records.access import CONTROL, HostReport, Identity
+from infctl.store.records.settings import Settings
 
 FOLDER = Path("/etc/infctl")
 STATE_FILE = "cluster.json"
@@ -43,6 +44,14 @@ class ClusterInfo(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def endpoints(self) -> tuple[str, ...]:
         return tuple(f"{in_url(address)}:{ETCD_PORT}" for address in self.controls)
+
+    def with_settings(self, settings: Settings) -> ClusterInfo:
+        return msgspec.structs.replace(
+            self,
+            gateway_names=settings.gateway_names,
+            certificate_seconds=settings.certificate_seconds,
+            snapshot_seconds=settings.snapshot_seconds,
+        )
 
 
 class HostState(msgspec.Struct, kw_only=True):
@@ -89,10 +98,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
+    """`settings` are those that the calling host should have, without what its role does not need."""
+
     cluster: ClusterInfo
     files: dict[str, str] = {}
     version: str = ""
     etcd_version: str = ""
+    settings: Settings | None = None
 
 
 def digest_of(text: str) -> str:

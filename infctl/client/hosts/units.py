@@ -4,31 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import pwd
 import re
 import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
+from typing import Any
 
 from infctl.client.hosts.certificates import tls_files
 from infctl.client.hosts.state import ADMIN_PORT, CLIENT_PORT, FOLDER, NODE_PORT, PEER_PORT, HostState
-from infctl.client.local.cluster import program
+from infctl.client.local.cluster import program as find_program
 from infctl.config.context import Context, load_contexts, save_context
 from infctl.config.daemons.load import load_config
 from infctl.config.daemons.node import NodeConfig
 from infctl.config.host_address import in_url
 from infctl.config.replace_file import replace_file
-from infctl.domain.errors import StartFailed
+from infctl.domain.errors import ConfigError, StartFailed
 
 UNITS = Path("/etc/systemd/system")
 AGENT = "infctl-cluster"
 NODED = "infctl-noded"
 GATEWAY = "infctl-gateway"
+OWN_PYTHON = Path(sys.executable)
 KEYS_HEADER = "# The cluster's keys. infctl-cluster overwrites this file: use infctl auth key new --in-cluster.\n"
 _COMMAND_SECONDS = 600.0  # for a snapshot of 2 GB on a slow disk
+_NOTICE_SECONDS = 1.0  # until systemd knows that a process has died, and less than RestartSec
+_MODULES = {"infctl": "infctl.cli.entry", NODED: "infctl_daemon.node.main", GATEWAY: "infctl_daemon.gateway.main"}
 _ENDPOINTS = re.compile(r"^endpoints:.*(\n[ \t]*- .*)*", re.MULTILINE)
 _HEADER = """\
-# Written by infctl cluster, which keeps the endpoints current. You may change the rest.
+# Written by infctl cluster, which keeps the endpoints current. Change all hosts with infctl cluster config.
 cluster: "{cluster}"
 endpoints: []
 """
@@ -66,6 +73,7 @@ Description={description}
 After=network-online.target
 Wants=network-online.target
 StartLimitIntervalSec=0
+Before={before}
 
 [Service]
 ExecStart={command}
@@ -80,25 +88,58 @@ WantedBy=multi-user.target
 """
 
 
-async def run(*argv: str | Path, check: bool = True) -> bool:
+async def run(*argv: str | Path, check: bool = True, user: str = "", stdin: str = "") -> bool:
     """Return whether the command has succeeded. Raises StartFailed."""
     command = list(map(str, argv))
     try:
-        process = await asyncio.to_thread(
-            subprocess.run, command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_COMMAND_SECONDS
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
+        options = {"input": stdin, "capture_output": True, "errors": "replace", **_as_user(user)}
+        process = await asyncio.to_thread(subprocess.run, command, timeout=_COMMAND_SECONDS, **options)
+    except (OSError, KeyError, subprocess.TimeoutExpired) as error:
         raise StartFailed(f"{command[0]}: {error}") from None
     if check and process.returncode:
-        output = process.stderr.decode(errors="replace").strip()[-600:]
+        output = process.stderr.strip()[-600:]
         raise StartFailed(f"{shlex.join(command)}: {output}", hint="fix that, and run the command again")
     return not process.returncode
 
 
-async def write_unit(name: str, description: str, argv: list[str], *settings: str) -> None:
-    path = UNITS / f"{name}.service"
+def _as_user(name: str) -> dict[str, Any]:
+    """Return the options of a process with this user's rights and home. Raises KeyError if there is no such user."""
+    if not name:
+        return {}
+    user = pwd.getpwnam(name)
+    env = {key: value for key, value in os.environ.items() if not key.startswith(("XDG_", "INFCTL_"))}
+    groups = os.getgrouplist(name, user.pw_gid)
+    return {"user": name, "group": user.pw_gid, "extra_groups": groups, "env": env | {"HOME": user.pw_dir}, "cwd": "/"}
+
+
+def program(python: Path, name: str) -> list[str]:
+    """Return the command of `infctl` or a daemon in the installation of this interpreter."""
+    return find_program(name, _MODULES[name]) if python == OWN_PYTHON else [str(python.with_name(name))]
+
+
+def path_of(unit: str) -> Path:
+    return UNITS / f"{unit}.service"
+
+
+async def is_active(unit: str) -> bool:
+    return await run("systemctl", "is-active", unit, check=False)
+
+
+async def check_config(unit: str, path: Path, python: Path = OWN_PYTHON) -> None:
+    """Validate a daemon's file as the user who runs it. Raises ConfigError."""
+    command = [*program(python, unit), "check-config", str(path)]
+    try:
+        await run(*command, user=GATEWAY if unit == GATEWAY else "")
+    except StartFailed as error:
+        problems = " ".join(error.message.removeprefix(shlex.join(command) + ": ").removeprefix("error: ").split())
+        raise ConfigError(f"{unit} finds {problems}") from None
+
+
+async def write_unit(name: str, description: str, argv: list[str], *settings: str, before: str = "") -> None:
+    path = path_of(name)
     command = shlex.join(argv).replace("%", "%%").replace(" --", " \\\n  --")
-    replace_file(path, _UNIT.format(description=description, command=command, settings="\n".join(settings)))
+    text = _UNIT.format(description=description, command=command, settings="\n".join(settings), before=before)
+    replace_file(path, text.replace("Before=\n", ""))
     path.chmod(0o644)
     await run("systemctl", "enable", name)
     await run("systemctl", "daemon-reload")
@@ -108,29 +149,45 @@ def list_daemons(state: HostState) -> list[str]:
     return [NODED, GATEWAY] if state.is_control else [NODED]
 
 
-async def install_daemon(*flags: str, force: bool) -> None:
-    await run(*program(NODED, "infctl_daemon.node.main"), "install", *flags, *(["--force"] if force else []))
+async def install_daemon(*flags: str, force: bool, python: Path = OWN_PYTHON) -> None:
+    await run(*program(python, NODED), "install", *flags, *(["--force"] if force else []))
 
 
-async def install(state: HostState, *, force: bool) -> None:
-    """Write and start everything but etcd. An existing configuration stays."""
+async def update_node_unit(python: Path) -> None:
+    """It lists the folders that the daemon may write. An edited one stays."""
+    await run(*program(python, NODED), "install", check=False)
+    await run("systemctl", "daemon-reload")
+
+
+def render_configuration(state: HostState) -> dict[str, str]:
+    """Return the text that a new host's files have, by name."""
     ports = {"node_port": NODE_PORT, "client_port": CLIENT_PORT, "admin_port": ADMIN_PORT, "peer_port": PEER_PORT}
     values = {"cluster": state.cluster.name, "name": state.name, "address": state.address, "etc": FOLDER, **ports}
     templates = {"node.yaml": _HEADER + _NODE}
     if state.is_control:
         templates["node.yaml"] += _CONTROL_NODE
         templates |= {"gateway.yaml": _HEADER + _GATEWAY, "keys.yaml": KEYS_HEADER}
-    for name, template in templates.items():
+    return {name: template.format(host=in_url(state.address), **values) for name, template in templates.items()}
+
+
+async def write_units(state: HostState, python: Path, *, force: bool) -> None:
+    """Write the configuration and the units of everything but etcd. An existing configuration stays."""
+    for name, text in render_configuration(state).items():
         if not (FOLDER / name).exists():
-            replace_file(FOLDER / name, template.format(host=in_url(state.address), **values), mode=0o600)
+            replace_file(FOLDER / name, text, mode=0o600)
     write_endpoints(state)
-    await install_daemon(force=force)
+    await install_daemon(force=force, python=python)
     if state.is_control:
-        await install_daemon("--gateway", force=force)
+        await install_daemon("--gateway", force=force, python=python)
         for name in ("gateway.yaml", "gateway.key", "keys.yaml", "tokens"):
             shutil.chown(FOLDER / name, GATEWAY)
-    argv = [*program("infctl", "infctl.cli.entry"), "cluster", "agent"]
-    await write_unit(AGENT, "infctl cluster agent: certificates, joins and snapshots", argv, "SuccessExitStatus=143")
+    argv = [*program(python, "infctl"), "cluster", "agent"]
+    description = "infctl cluster agent: certificates, settings, joins and snapshots"
+    daemons = " ".join(f"{unit}.service" for unit in list_daemons(state))  # at a boot, they wait for current settings
+    await write_unit(AGENT, description, argv, "Type=notify", "SuccessExitStatus=143", before=daemons)
+
+
+async def start(state: HostState) -> None:
     await run("systemctl", "enable", "--now", AGENT, *list_daemons(state))
 
 
@@ -154,15 +211,25 @@ def write_context(state: HostState, name: str = "", folder: Path = FOLDER, *, ma
 
 
 async def restart_daemons(state: HostState) -> None:
-    """Engines and streams continue. One that an operator has stopped stays stopped.
-
-    Raises ConfigError for a node.yaml with which the daemon would not come back.
-    """
-    stops_groups = load_config(NodeConfig, FOLDER / "node.yaml").stop_groups_on_exit
     for unit in list_daemons(state):
-        has_failed = await run("systemctl", "is-failed", unit, check=False)
-        await run("systemctl", "reset-failed", unit, check=False)  # planned restarts must not use up its start limit
-        if unit == NODED and stops_groups and not has_failed:
-            await run("systemctl", "kill", "--kill-who=main", "--signal=KILL", unit, check=False)
-        else:
-            await run("systemctl", "--no-block", "restart" if has_failed else "try-restart", unit)
+        await restart(unit, wait=False)
+
+
+async def restart(unit: str, *, wait: bool = True) -> None:
+    """Engines and streams continue. A service that an operator has stopped stays stopped.
+
+    Raises StartFailed, or ConfigError for a node.yaml with which the daemon would not come back.
+    """
+    stops_groups = unit == NODED and load_config(NodeConfig, FOLDER / "node.yaml").stop_groups_on_exit
+    has_failed = await run("systemctl", "is-failed", unit, check=False)
+    await run("systemctl", "reset-failed", unit, check=False)  # planned restarts must not use up its start limit
+    verb = "restart" if has_failed else "try-restart"
+    if stops_groups and not has_failed:
+        if not await run("systemctl", "kill", "--kill-who=main", "--signal=KILL", unit, check=False) or not wait:
+            return
+        await asyncio.sleep(_NOTICE_SECONDS)
+        verb = "start"
+    try:
+        await run("systemctl", *([] if wait else ["--no-block"]), verb, unit)
+    except StartFailed:
+        raise StartFailed(f"{unit} does not start; see journalctl -u {unit}") from None

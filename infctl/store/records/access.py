@@ -23,12 +23,20 @@ class TokenRecord(Record, frozen=True, kw_only=True):
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a host's agent last said. Times are epoch seconds."""
+    """What a host's agent last said. Times are epoch seconds.
+
+    `settings` has the values that hosts should have in common, and is None from 0.4.0. `settings_id` names the
+    cluster's settings that the host has last tried. `overridden` are the keys of its own files that those override.
+    """
 
     version: str = ""
     certificates: dict[str, float] = {}  # when each expires
     snapshot_at: float = 0.0
     snapshot_problem: str = ""
+    settings: dict[str, str] | None = None
+    settings_id: str = ""
+    settings_problem: str = ""
+    overridden: list[str] = []
 
 
 class Identity(Record, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.intents import FOR_DAEMONS
 from infctl.domain.request.phases import TERMINAL
 from infctl.store.gateway_workers import merge_workers
+from infctl.store.records.access import Identity
 from infctl.store.records.cluster import EndpointRecord
 from infctl.store.stamp import ms_of, text_of
 from infctl.view.doctor.cluster_report import Check
@@ -114,12 +115,13 @@ def check_timers(snapshot: Snapshot) -> Iterator[Check]:
         yield Check("timers", "ok", "consistent for every group")
 
 
-def check_versions(snapshot: Snapshot, own_version: str) -> Check:
+def check_versions(snapshot: Snapshot, own_version: str, identities: Sequence[Identity] = ()) -> Check:
     versions: dict[str, list[str]] = {own_version: ["this CLI"]}
     reported = [(f"node/{name}", lease.version) for name, lease in sorted(snapshot.node_leases.items())]
     reported += [
         (f"gateway/{name}", gateway.version) for name, gateway in sorted(merge_workers(snapshot.gateways).items())
     ]
+    reported += [(f"the agent of {host.subject}", host.report.version) for host in identities if host.report]
     for component, version in reported:
         versions.setdefault(version or "unknown", []).append(component)
     if len(versions) == 1:
@@ -129,7 +131,9 @@ def check_versions(snapshot: Snapshot, own_version: str) -> Check:
         "versions",
         "warn",
         message,
-        "finish the upgrade: gateways first, then node daemons (docs/operate/runbooks/upgrade.md)",
+        "finish the upgrade: infctl cluster upgrade on each host, or see docs/operate/runbooks/upgrade.md"
+        if identities
+        else "finish the upgrade: gateways first, then node daemons (docs/operate/runbooks/upgrade.md)",
     )
 
 

@@ -26,6 +26,11 @@ DISK = (
     "var/lib/infctl",
     "var/lib/etcd",
     "usr/local/lib",
+    "usr/local/bin",
+    "opt/infctl",
+    "home",
+    "etc/shadow",
+    "etc/sudoers.d",
 )
 
 

@@ -1,0 +1,73 @@
+"""`infctl cluster upgrade`: moves this host's services to the installation that runs the command.
+
+Invariants: nothing restarts before the new version has accepted the configuration; one service restarts at a time; if
+one fails, all get their old units back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from packaging.version import Version
+
+from infctl import __version__
+from infctl.client.hosts import api, etcd_member, installation, preflight, units
+from infctl.client.hosts.state import FOLDER, HostState
+from infctl.config.replace_file import replace_file
+from infctl.domain.errors import Conflict, InfctlError, NodeUnreachable
+
+
+async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_run: bool, force: bool) -> None:
+    """Raises InfctlError or OSError."""
+    if state.unfinished:
+        raise Conflict(f"infctl cluster {state.unfinished} has not finished here", hint="run it again")
+    if not state.is_control:
+        await _check_controls(state)
+    # The agent grants the roles that the new daemons need, and a newer gateway works with older node daemons.
+    services = [units.AGENT, *reversed(units.list_daemons(state))]
+    if dry_run:
+        return on_progress(f"would restart {', '.join(services)} with infctl {__version__}")
+    python = await installation.provide(on_progress, force=force)
+    await units.check_config(units.NODED, FOLDER / "node.yaml", python)
+    if state.is_control:
+        await units.check_config(units.GATEWAY, FOLDER / "gateway.yaml", python)
+    await _replace_services(state, services, python, on_progress, force=force)
+    installation.link_command(python)
+    on_progress(f"node/{state.name} runs infctl {__version__}")
+
+
+async def _check_controls(state: HostState) -> None:
+    """They grant the roles that a new node daemon needs. Raises Conflict."""
+    for address in state.cluster.controls:
+        with contextlib.suppress(NodeUnreachable):
+            reply = await api.call([address], (FOLDER / "ca.pem").read_text(), "info")
+            if Version(reply.version or "0") < Version(__version__):  # 0.4.0 does not say
+                raise Conflict(
+                    f"the control host {address} has an older infctl", hint="upgrade the control hosts first"
+                )
+
+
+async def _replace_services(
+    state: HostState, services: list[str], python: Path, on_progress: Callable[[str], None], *, force: bool
+) -> None:
+    old_units = {path: path.read_text() for path in map(units.path_of, services) if path.exists()}
+    restarted = []
+    try:
+        await units.write_units(state, python, force=force)
+        for service in services:
+            on_progress(f"restarting {service}")
+            restarted.append(service)
+            await units.restart(service)
+    except InfctlError:
+        on_progress("going back to the old units")
+        for path, text in old_units.items():
+            replace_file(path, text)
+        await units.run("systemctl", "daemon-reload")
+        for service in reversed(restarted):
+            with contextlib.suppress(InfctlError):
+                await units.restart(service)
+        raise
+    if await units.is_active(units.NODED):
+        await etcd_member.retry("find the node", lambda: preflight.check_registered(state), "see infctl doctor")
