@@ -36,7 +36,7 @@ if [ "$(id -u)" = 0 ] && setpriv --reuid nobody --regid nogroup --clear-groups "
   user=(setpriv --reuid nobody --regid nogroup --clear-groups)
   chown -R nobody home tools wheel
 fi
-run() { "${user[@]}" env -i HOME="$work/home" PATH=/usr/bin:/bin ${http_proxy:+http_proxy="$http_proxy"} "$@"; }
+run() { "${user[@]}" env -i HOME="$work/home" PATH=/usr/bin:/bin INFCTL_ETCD_MIRROR=off ${http_proxy:+http_proxy="$http_proxy"} "$@"; }
 
 for kind in git wheel; do
   echo "== infctl demo, from $kind, as $(run id -un)"

@@ -12,6 +12,7 @@ import certifi
 import pytest
 
 os.environ.pop("PYTHONUNBUFFERED", None)  # few users set it, and it hides partial writes
+os.environ["INFCTL_ETCD_MIRROR"] = "off"  # no test may try to reach upstream
 
 from tests.support.monitoring import log_tail
 from tests.support.processes import preload

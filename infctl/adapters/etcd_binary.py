@@ -12,14 +12,13 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from infctl.adapters.etcd_package import OLDEST, cached_etcds, unpack_etcd
+from infctl.adapters.etcd_release import RELEASE, Version, choose_release, download_release, format_version
 from infctl.domain.errors import ConfigError, InfctlError
-
-Version = tuple[int, int, int]
 
 _ENV = "INFCTL_ETCD"
 _VERSION_TIMEOUT_S = 10.0
@@ -33,7 +32,7 @@ class EtcdBinary:
 
     @property
     def version_text(self) -> str:
-        return ".".join(map(str, self.version))
+        return format_version(self.version)
 
     @property
     def forgets(self) -> bool:
@@ -94,13 +93,39 @@ def find_etcd(configured: str | os.PathLike[str] | None = None, env: Mapping[str
         if path is None:
             raise ConfigError(f"{program} is not an executable", hint=f"check the configured etcd path, or {_ENV}")
         return read_version(Path(path))
+    return next(_list_usable(env), None) or read_version(download_release(RELEASE, env) or unpack_etcd(env))
+
+
+def find_current_etcd(
+    like: Version | None = None, env: Mapping[str, str] | None = None, *, installed: EtcdBinary | None = None
+) -> EtcdBinary:
+    """Choose a cluster member's etcd, of the minor version of `like` if that is given.
+
+    Use INFCTL_ETCD, else a current release, which may be downloaded, else the latest on this machine, else the
+    distribution's package. `installed` is one more on this machine. Raises InfctlError.
+    """
+    env = os.environ if env is None else env
+    if env.get(_ENV):
+        return find_etcd(None, env)
+    minor = like[:2] if like else ()
+    wanted = choose_release(like or RELEASE)
+    usable = [installed] if installed else []
+    usable += [binary for binary in _list_usable(env) if minor in ((), binary.version[:2])]
+    latest = max(usable, key=lambda binary: binary.version, default=None)
+    if latest and latest.version >= max(wanted, choose_release(latest.version)):
+        return latest
+    if path := download_release(wanted, env):
+        return read_version(path)
+    return latest or read_version(unpack_etcd(env, minor=minor))
+
+
+def _list_usable(env: Mapping[str, str]) -> Iterator[EtcdBinary]:
     on_path = shutil.which("etcd", path=env.get("PATH"))
     for candidate in filter(None, (on_path, packaged_etcd(), etcd_beside(), *cached_etcds(env))):
         with contextlib.suppress(ConfigError):
             binary = read_version(Path(candidate))
             if binary.version >= OLDEST:
-                return binary
-    return read_version(unpack_etcd(env))
+                yield binary
 
 
 def read_version(path: Path) -> EtcdBinary:

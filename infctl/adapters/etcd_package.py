@@ -32,8 +32,8 @@ _HINT = (
 )
 
 
-class _StepFailed(Exception):
-    """One suite cannot supply etcd; another one may."""
+class DownloadFailed(Exception):
+    """One source cannot supply etcd; another one may."""
 
 
 def cached_etcds(env: Mapping[str, str]) -> list[Path]:
@@ -44,25 +44,29 @@ def cached_etcds(env: Mapping[str, str]) -> list[Path]:
     return sorted(programs, key=lambda path: [int(n) for n in re.findall(r"\d+", path.parents[2].name)], reverse=True)
 
 
-def unpack_etcd(env: Mapping[str, str], suite: str = "") -> Path:
-    """Download etcd and etcdctl into the cache and return etcd's path. Raises NotFound."""
+def unpack_etcd(env: Mapping[str, str], suite: str = "", *, minor: tuple[int, ...] = ()) -> Path:
+    """Download etcd and etcdctl into the cache and return etcd's path. `minor` accepts no other. Raises NotFound."""
     own_release = _read_own_release()
     suites = [suite] if suite else [*filter(None, [_NEXT_RELEASE.get(own_release)]), own_release]
     try:
         sources = _find_source_files(own_release, env)
-        cache = _find_writable_cache(env)
-        _log.warning("downloading etcd into %s (once, about 20 MB)", cache)
+        cache = find_writable_cache(env)
+        _log.warning("downloading the distribution's etcd into %s (once, about 20 MB)", cache)
         for candidate in suites[:-1]:
-            with contextlib.suppress(_StepFailed):
-                return _unpack(sources, own_release, candidate, cache, env)
-        return _unpack(sources, own_release, suites[-1], cache, env)
-    except (_StepFailed, OSError) as error:
-        message = f"no etcd was found, and the distribution's package cannot be unpacked: {error}"
-        raise NotFound(message, reason="EtcdNotFound", hint=_HINT) from None
+            with contextlib.suppress(DownloadFailed):
+                return _unpack(sources, own_release, candidate, minor, cache, env)
+        return _unpack(sources, own_release, suites[-1], minor, cache, env)
+    except (DownloadFailed, OSError) as error:
+        what = f"etcd {minor[0]}.{minor[1]}" if minor else "etcd"
+        message = f"no {what} was found, and the distribution's package cannot be unpacked: {error}"
+        hint = f"the cluster runs {what}: install that, and put it on PATH or set INFCTL_ETCD" if minor else _HINT
+        raise NotFound(message, reason="EtcdNotFound", hint=hint) from None
 
 
-def _unpack(sources: set[Path], own_release: str, suite: str, cache: Path, env: Mapping[str, str]) -> Path:
-    """Unpack one suite's packages. The folder appears by a rename, so nobody sees half of it."""
+def _unpack(
+    sources: set[Path], own_release: str, suite: str, minor: tuple[int, ...], cache: Path, env: Mapping[str, str]
+) -> Path:
+    """Unpack one suite's packages."""
     with tempfile.TemporaryDirectory(prefix=".etcd-", dir=cache) as temporary:
         work = Path(temporary)
         for folder in ("sources", "lists/partial", "cache/archives/partial"):
@@ -89,24 +93,30 @@ def _unpack(sources: set[Path], own_release: str, suite: str, cache: Path, env: 
         update = _run([*apt, "update"], env, check=False)
         try:
             _run([*apt, "download", "etcd-server", "etcd-client"], env, cwd=work)
-        except _StepFailed as error:
-            raise _StepFailed(f"{error} {update.stderr.strip()[:300]}".strip()) from None
+        except DownloadFailed as error:
+            raise DownloadFailed(f"{error} {update.stderr.strip()[:300]}".strip()) from None
         for package in work.glob("*.deb"):
             _run(["dpkg-deb", "--extract", str(package), str(work / "root")], env)
         banner = _run([str(work / "root/usr/bin/etcd"), "--version"], env).stdout
-        minor = re.match(r"etcd Version: (\d+)\.(\d+)", banner)
-        if not minor or (int(minor[1]), int(minor[2])) < OLDEST:
-            raise _StepFailed(f"{suite} has only {banner.splitlines()[0] if banner else 'an unknown version'}")
-        target = cache / f"etcd-{minor[1]}.{minor[2]}"
-        program = target / "usr/bin/etcd"
-        if target.exists() and not _can_run(program, env):
-            target.rename(work / "damaged")
-        try:
-            (work / "root").rename(target)
-        except OSError:
-            if not program.exists():  # otherwise another process was quicker
-                raise
-        return program
+        match = re.match(r"etcd Version: (\d+)\.(\d+)", banner)
+        offered = (int(match[1]), int(match[2])) if match else (0, 0)
+        if offered < OLDEST or minor not in ((), offered):
+            raise DownloadFailed(f"{suite} has only {banner.splitlines()[0] if banner else 'an unknown version'}")
+        return move_into_cache(work, cache / f"etcd-{offered[0]}.{offered[1]}", env)
+
+
+def move_into_cache(work: Path, target: Path, env: Mapping[str, str]) -> Path:
+    """Rename `work/root`, so that nobody sees half of it, and return etcd's path. Raises DownloadFailed or OSError."""
+    _run([str(work / "root/usr/bin/etcd"), "--version"], env)
+    program = target / "usr/bin/etcd"
+    if target.exists() and not _can_run(program, env):
+        target.rename(work / "damaged")
+    try:
+        (work / "root").rename(target)
+    except OSError:
+        if not program.exists():  # otherwise another process was quicker
+            raise
+    return program
 
 
 def _find_source_files(own_release: str, env: Mapping[str, str]) -> set[Path]:
@@ -139,19 +149,19 @@ def _has_trusted_owner(cache: Path) -> bool:
         return False
 
 
-def _find_writable_cache(env: Mapping[str, str]) -> Path:
+def find_writable_cache(env: Mapping[str, str]) -> Path:
     for cache in _list_caches(env):
         with contextlib.suppress(OSError):
             cache.mkdir(mode=0o755, parents=True, exist_ok=True)
         if _has_trusted_owner(cache) and os.access(cache, os.W_OK):
             return cache
-    raise _StepFailed("no cache folder is writable; set XDG_CACHE_HOME")
+    raise DownloadFailed("no cache folder is writable; set XDG_CACHE_HOME")
 
 
 def _can_run(program: Path, env: Mapping[str, str]) -> bool:
     try:
         return bool(_run([str(program), "--version"], env).stdout)
-    except _StepFailed:
+    except DownloadFailed:
         return False
 
 
@@ -170,13 +180,13 @@ def _run(
             timeout=_STEP_TIMEOUT_S,
         )
     except OSError as error:
-        raise _StepFailed(f"{name}: {error.strerror}") from None
+        raise DownloadFailed(f"{name}: {error.strerror}") from None
     except subprocess.TimeoutExpired:
-        raise _StepFailed(f"{name} did not finish within {_STEP_TIMEOUT_S:g} s") from None
+        raise DownloadFailed(f"{name} did not finish within {_STEP_TIMEOUT_S:g} s") from None
     if process.returncode == -signal.SIGINT:  # Ctrl-C reaches it too: try no other suite
         raise InterruptedError(f"{name} was interrupted")
     if check and process.returncode:
-        raise _StepFailed(f"{name}: {process.stderr.strip()[-300:]}")
+        raise DownloadFailed(f"{name}: {process.stderr.strip()[-300:]}")
     return process
 
 

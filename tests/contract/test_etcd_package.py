@@ -1,22 +1,19 @@
-"""Finding etcd in the cache and unpacking it, with the real apt and a repository in a folder."""
+"""Finding and downloading etcd: upstream is a server on loopback, and the real apt has a repository in a folder."""
 
 import hashlib
 import os
 import shutil
+import socket
 import subprocess
+import time
 
 import pytest
 
-from infctl.adapters.etcd_binary import find_etcd
+from infctl.adapters.etcd_binary import find_current_etcd, find_etcd
 from infctl.domain.errors import NotFound
+from tests.support.store.etcd_mirror import serve_mirror, write_etcd
 
 needs_apt = pytest.mark.skipif(not shutil.which("apt-get"), reason="no apt on this machine")
-
-
-def write_etcd(path, version):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(f"#!/bin/sh\necho 'etcd Version: {version}'\n")
-    path.chmod(0o755)
 
 
 @pytest.fixture
@@ -32,7 +29,7 @@ def env(tmp_path, monkeypatch):
     (tmp_path / "apt/sources.list").write_text(f"deb [trusted=yes] copy:{tmp_path}/mirror bookworm main\n")
     (tmp_path / "apt.conf").write_text(f'Dir::Etc "{tmp_path}/apt"; APT::Architecture "amd64";\n')
     paths = {"PATH": "bin", "HOME": "home", "TMPDIR": "tmp", "APT_CONFIG": "apt.conf"}
-    return {name: str(tmp_path / path) for name, path in paths.items()}
+    return {name: str(tmp_path / path) for name, path in paths.items()} | {"INFCTL_ETCD_MIRROR": "off"}
 
 
 def publish(tmp_path, suite, version):
@@ -104,3 +101,78 @@ def test_the_error_names_the_cause_and_what_to_install(env, tmp_path, trouble, c
     assert caught.value.reason == "EtcdNotFound"
     assert "apt-get install etcd-server" in caught.value.hint and "INFCTL_ETCD" in caught.value.hint
     assert list(tmp_path.glob("home/.cache/infctl/*")) == []
+
+
+@pytest.fixture
+def upstream(env, tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    with serve_mirror(tmp_path / "upstream") as mirror:
+        env["INFCTL_ETCD_MIRROR"] = mirror.url
+        yield mirror
+
+
+@pytest.mark.parametrize("find", [find_etcd, find_current_etcd])
+def test_the_upstream_release_is_fetched_once(env, upstream, tmp_path, find):
+    archive = upstream.publish("3.5.36")
+    binary = find(None, env)
+    assert binary.version == (3, 5, 36) and binary.path.with_name("etcdutl").exists()
+    assert os.listdir(tmp_path / "home/.cache/infctl") == ["etcd-3.5.36"]
+    archive.unlink()
+    assert find(None, env) == binary
+
+
+@pytest.mark.parametrize(
+    ("on_path", "cluster", "chosen"),
+    [
+        ("3.4.30", None, "3.5.36"),
+        ("3.5.16", None, "3.5.36"),
+        ("3.5.40", None, "3.5.40"),
+        ("3.6.1", None, "3.5.36"),
+        ("3.5.40", (3, 4, 30), "3.4.45"),
+        ("3.5.16", (3, 7, 1), "3.7.1"),
+    ],
+)
+def test_a_member_gets_a_current_release_of_its_clusters_minor(env, upstream, tmp_path, on_path, cluster, chosen):
+    for version in ("3.4.45", "3.5.36", "3.7.1"):
+        upstream.publish(version)
+    write_etcd(tmp_path / "bin/etcd", on_path)
+    assert find_current_etcd(cluster, env).version_text == chosen
+    assert find_current_etcd(cluster, env | {"INFCTL_ETCD": str(tmp_path / "bin/etcd")}).version_text == on_path
+
+
+@needs_apt
+@pytest.mark.parametrize("cause", ["does not match SHA256SUMS", "does not list", "status 404", "has no etcdctl"])
+def test_a_bad_release_is_not_unpacked_and_the_package_is_used(env, upstream, tmp_path, caplog, cause):
+    publish(tmp_path, "trixie", "3.5.16")
+    env["INFCTL_ETCD_MIRROR"] = upstream.url.replace("//", "//amy:s3cret@")
+    archive = upstream.publish("3.5.36", ("etcd",) if "etcdctl" in cause else ("etcd", "etcdctl"))
+    if "match" in cause:
+        archive.write_bytes(archive.read_bytes() + b"\0")
+    elif "list" in cause:
+        archive.with_name("SHA256SUMS").write_text("<html>Please log in</html>")
+    elif "404" in cause:
+        archive.unlink()
+    assert find_current_etcd(None, env).version == (3, 5, 16)
+    assert cause in caplog.text and "s3cret" not in caplog.text
+    assert os.listdir(tmp_path / "home/.cache/infctl") == ["etcd-3.5"]
+
+
+def test_a_silent_upstream_costs_only_seconds(env, tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr("infctl.adapters.etcd_release._SUMS_SECONDS", 0.2)
+    write_etcd(tmp_path / "bin/etcd", "3.5.16")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        env["INFCTL_ETCD_MIRROR"] = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        began = time.monotonic()
+        assert find_current_etcd(None, env).version == (3, 5, 16)
+    assert time.monotonic() - began < 15 and "SHA256SUMS: timed out" in caplog.text
+
+
+@needs_apt
+def test_without_upstream_a_joining_host_takes_the_package_of_its_clusters_minor(env, tmp_path):
+    publish(tmp_path, "trixie", "3.5.16")
+    publish(tmp_path, "bookworm", "3.4.23")
+    assert find_current_etcd((3, 4, 30), env).version == (3, 4, 23)
+    with pytest.raises(NotFound, match=r"no etcd 3\.6 was found") as caught:
+        find_current_etcd((3, 6, 5), env)
+    assert "the cluster runs etcd 3.6" in caught.value.hint

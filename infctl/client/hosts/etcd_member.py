@@ -1,4 +1,4 @@
-"""Runs this host's etcd member, and takes it into the cluster.
+"""Runs this host's etcd member, takes it into the cluster, and upgrades it.
 
 Invariants: a new member is a learner until it has caught up, so that it never costs the quorum; data is set aside, and
 never deleted.
@@ -8,21 +8,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
+from functools import cache
 from pathlib import Path
 from typing import TypeVar
 from urllib.parse import urlsplit
 
 from infctl.adapters.etcd.admin import EtcdMember
-from infctl.adapters.etcd_binary import EtcdBinary, find_etcd
+from infctl.adapters.etcd_binary import EtcdBinary, find_current_etcd, find_etcd, parse_version
+from infctl.adapters.etcd_release import PROGRAM_NAMES, Version, format_version
 from infctl.client.hosts import units
 from infctl.client.hosts.registry import Registry, peer_url
 from infctl.client.hosts.state import ETCD_PORT, FOLDER, HostState
 from infctl.config.host_address import in_url
-from infctl.domain.errors import DeadlineExceeded, NodeUnreachable, NotFound, StoreError, StoreUnavailable
+from infctl.domain.errors import (
+    ConfigError,
+    Conflict,
+    DeadlineExceeded,
+    InfctlError,
+    NodeUnreachable,
+    NotFound,
+    StartFailed,
+    StoreError,
+    StoreUnavailable,
+)
 
 T = TypeVar("T")
 
@@ -30,6 +43,10 @@ UNIT = "etcd"
 DATA = Path("/var/lib/etcd/infctl")
 PROGRAMS = Path("/usr/local/lib/infctl")
 STEP_SECONDS = 120.0  # for a learner to copy a full database of 2 GB at 20 MB/s
+_PREVIOUS = "previous"  # in PROGRAMS, during an upgrade
+_FEWEST_TO_SPARE_ONE = 3
+
+_choose_etcd = cache(find_current_etcd)  # so that one command does not wait for an unreachable upstream at every step
 
 
 async def retry(what: str, attempt: Callable[[], Awaitable[T]], hint: str = "see journalctl -u etcd") -> T:
@@ -44,22 +61,31 @@ async def retry(what: str, attempt: Callable[[], Awaitable[T]], hint: str = "see
         await asyncio.sleep(0.5)
 
 
-def find_programs() -> EtcdBinary:
-    """Return the etcd that this host uses or will use. Raises InfctlError."""
-    binary = find_etcd(PROGRAMS / "etcd" if (PROGRAMS / "etcd").exists() else None)
+def find_programs(cluster_version: str = "") -> EtcdBinary:
+    """Return the etcd that this host uses, or will use in a cluster of that version. Raises InfctlError."""
+    if (PROGRAMS / "etcd").exists():
+        return _check_tools(find_etcd(PROGRAMS / "etcd"))
+    return _check_tools(_choose_etcd(_parse(cluster_version) if cluster_version else None))
+
+
+def _parse(version: str) -> Version:
+    return parse_version(f"etcd Version: {version}")
+
+
+def _check_tools(binary: EtcdBinary) -> EtcdBinary:
     for tool in ("etcdctl", "etcdutl") if binary.version >= (3, 6, 0) else ("etcdctl",):
         if not binary.path.with_name(tool).exists():
             raise NotFound(f"snapshots need {tool} beside {binary.path}", hint="apt-get install etcd-client")
     return binary
 
 
-async def install() -> None:
+def _place_programs(folder: Path) -> None:
     """Link programs that a package keeps current. Copy others, because etcd's user may not reach them."""
-    folder = find_programs().path.parent
     PROGRAMS.mkdir(parents=True, exist_ok=True)
-    for name in ("etcdctl", "etcdutl", "etcd"):  # etcd last: it shows that all are there
+    PROGRAMS.chmod(0o755)
+    for name in PROGRAM_NAMES:  # etcd is the last: it shows that all are there
         source = (folder / name).resolve()
-        if source.exists() and not (PROGRAMS / name).exists():
+        if source.exists() and source != (PROGRAMS / name).resolve():
             temporary = PROGRAMS / f".{name}"
             temporary.unlink(missing_ok=True)
             if source.is_relative_to("/usr"):
@@ -67,6 +93,10 @@ async def install() -> None:
             else:
                 shutil.copy(source, temporary)
             temporary.replace(PROGRAMS / name)
+
+
+async def install(cluster_version: str = "") -> None:
+    _place_programs(find_programs(cluster_version).path.parent)
     await units.run("systemd-sysusers", "--inline", "u etcd")
     shutil.chown(FOLDER / "etcd.key", "etcd")
 
@@ -157,3 +187,86 @@ async def _promote(state: HostState, others: Mapping[str, str], member_id: int) 
             except StoreError as error:
                 failure = error
     raise failure
+
+
+async def upgrade(state: HostState, on_progress: Callable[[str], None]) -> None:
+    """Bring this host's etcd to a later patch release, if there is one. Raises InfctlError or OSError."""
+    if not state.is_control:
+        return
+    running = await _read_served_version(state, state.address)
+    binary = await asyncio.to_thread(_find_upgrade, running)
+    if binary.version <= running:
+        return
+    old = format_version(running)
+    async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
+        members = await registry.admin.members()
+    voters = [urlsplit(member.peer_urls[0]).hostname or "" for member in members if not member.learner]
+    if len(voters) < _FEWEST_TO_SPARE_ONE:
+        _place_programs(binary.path.parent)
+        return on_progress(
+            f"etcd {binary.version_text} is installed, but {old} still runs, because the cluster cannot spare a member;"
+            " run systemctl restart etcd when it may be without etcd for some seconds"
+        )
+    await _check_others_keep_quorum(state, voters)
+    on_progress(f"upgrading etcd from {old} to {binary.version_text}")
+    _keep_programs(running)
+    try:
+        _place_programs(binary.path.parent)
+        await _restart(state)
+    except BaseException as error:
+        for program in (PROGRAMS / _PREVIOUS).iterdir():
+            program.replace(PROGRAMS / program.name)
+        on_progress("going back to the previous etcd")
+        await _restart(state)
+        if isinstance(error, InfctlError):
+            message = f"etcd {binary.version_text} did not become healthy, and was taken back: {error.message}"
+            raise StartFailed(message, hint="see journalctl -u etcd") from None
+        raise
+    finally:
+        shutil.rmtree(PROGRAMS / _PREVIOUS)
+
+
+def _find_upgrade(running: Version) -> EtcdBinary:
+    """The installed etcd may itself be later than the running one, for example after its package was updated."""
+    installed = find_programs()
+    found = _check_tools(find_current_etcd(running, installed=installed))
+    for binary in (found, installed):
+        if binary.version[:2] != running[:2]:
+            raise ConfigError(
+                f"{binary.path} is etcd {binary.version_text}, and this host runs {format_version(running)}",
+                hint="infctl changes only the patch release; for another minor version, see docs/operate/etcd.md",
+            )
+    return max(installed, found, key=lambda binary: binary.version)
+
+
+async def _read_served_version(state: HostState, address: str) -> Version:
+    """Raise StoreError unless this member is in touch with a quorum and has caught up."""
+    async with aclosing(Registry(state.cluster.name, [address])) as registry:
+        await registry.store.get(registry.keys.format)
+        return _parse((await registry.store.status()).version)
+
+
+async def _check_others_keep_quorum(state: HostState, voters: list[str]) -> None:
+    others = [address for address in voters if address != state.address]
+    answers = await asyncio.gather(*(_read_served_version(state, other) for other in others), return_exceptions=True)
+    down = [other for other, answer in zip(others, answers, strict=True) if isinstance(answer, BaseException)]
+    if len(others) - len(down) <= len(voters) // 2:
+        raise Conflict(
+            f"restarting this etcd would cost the quorum, because that of {', '.join(down)} is down",
+            hint="bring it back (see infctl cluster status), and run the command again",
+        )
+
+
+def _keep_programs(running: Version) -> None:
+    """After an upgrade that was interrupted before its restart, those that it has kept are the ones that run."""
+    if find_programs().version == running:
+        shutil.rmtree(PROGRAMS / _PREVIOUS, ignore_errors=True)
+    (PROGRAMS / _PREVIOUS).mkdir(exist_ok=True)
+    for name in PROGRAM_NAMES:
+        with contextlib.suppress(FileExistsError, FileNotFoundError):
+            os.link(PROGRAMS / name, PROGRAMS / _PREVIOUS / name, follow_symlinks=False)
+
+
+async def _restart(state: HostState) -> None:
+    await units.run("systemctl", "restart", UNIT)
+    await retry("reach the restarted etcd", lambda: _read_served_version(state, state.address))

@@ -137,7 +137,8 @@ class RealSystemd:
         inside = ["nsenter", "--target", str(self._pid), "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--root"]
         inside = [*self._drop_capabilities, *inside, *self._network[1:]]
         return [*inside, "--wd=/", "env", "-i", f"PATH={Path(sys.prefix) / 'bin'}:/usr/sbin:/usr/bin:/sbin:/bin",
-                f"PYTHONPATH={PROJECT}:{PROJECT}/daemon", "PYTHONDONTWRITEBYTECODE=1", *argv]  # fmt: skip
+                f"PYTHONPATH={PROJECT}:{PROJECT}/daemon", "PYTHONDONTWRITEBYTECODE=1", "INFCTL_ETCD_MIRROR=off",
+                *argv]  # fmt: skip
 
     def run(
         self, *argv: str, check: bool = True, timeout: float = 60.0, stdin: str = ""
