@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -122,3 +123,16 @@ def test_systemd_verifies_unit_and_exposure(words: list[str], most: float, tmp_p
     analysis = subprocess.run(argv, capture_output=True, text=True, timeout=60)
     score = float(re.search(r"exposure level for .*: ([\d.]+)", analysis.stdout)[1])  # type: ignore[index]
     assert score <= most, analysis.stdout
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("systemd-sysusers"), reason="needs root and systemd-sysusers")
+@pytest.mark.parametrize(
+    ("account", "uid"),
+    [("", "573"), ("etcd:x:999:999", "573"), ("infctl-engine:x:996:996", "996"), ("x:x:573:573", "")],
+)
+def test_the_engines_user_has_one_uid_on_new_hosts(tmp_path: Path, account: str, uid: str) -> None:
+    assert run("--root", str(tmp_path)) == 0
+    (tmp_path / "etc/passwd").write_text(f"{account}::/:/usr/sbin/nologin\n" if account else "")
+    subprocess.run(["systemd-sysusers", f"--root={tmp_path}"], check=True, capture_output=True, timeout=30)
+    (given,) = re.findall(r"^infctl-engine:x:(\d+)", (tmp_path / "etc/passwd").read_text(), re.MULTILINE)
+    assert given == uid if uid else given != "573"
