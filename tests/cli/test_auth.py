@@ -25,6 +25,7 @@ def test_key_new_prints_key_and_saves_entry(tmp_path: Path) -> None:
 
     by_hand = new_key("bob")
     assert by_hand.returncode == 0 and by_hand.stderr.startswith("- name: bob\n")
+    assert "No gateway accepts this key yet" in by_hand.stderr and "--in-cluster" in by_hand.stderr
     with open(file, "a") as out:
         out.write(by_hand.stderr)
     assert [key.name for key in load_keys(file)] == ["amy", "bob"]

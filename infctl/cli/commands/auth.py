@@ -80,6 +80,12 @@ Examples:
   infctl auth key revoke 3f2a9c01b7de
 """
 
+# as YAML comments, because stderr may be appended to a keys file
+_NOT_STORED = """\
+# No gateway accepts this key yet. In a cluster from `infctl cluster init`, run the command again with --in-cluster.
+# Otherwise add the entry above to each gateway's keysFile.
+"""
+
 _HOST = "NAME=ADDRESS,..."
 
 SYNONYMS = {"keys": "key", "token": "key", "cert": "certs", "certificates": "certs"}
@@ -178,7 +184,7 @@ def new(
     elif keys_file:
         add_entry(Path(keys_file).expanduser(), generated.entry)
     else:
-        io.err(generated.entry, end="")
+        io.err(generated.entry + _NOT_STORED, end="")
     io.out(generated.key)
 
 

@@ -15,6 +15,7 @@ _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 # Raise this when `needed_files` selects more, so that nodes check their earlier downloads against the hub again.
 SELECTION_VERSION = 1
+NO_TOKEN = "the daemon has no token"  # in the message of a refused download
 CONFIG_FILES = ("config.json", "params.json")  # Mistral's own layout has only the second
 
 # SGLang loads the first of these that matches any file at the top of the model's folder.

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from infctl.domain.causes import Cause, traits
+from infctl.domain.engine.hub import NO_TOKEN
 from infctl.domain.errors import NotFound, UsageError
 from infctl.store.codec import BadRecord
 from infctl.store.records.cluster import PoolSpec
@@ -58,7 +60,8 @@ def rollout_progress(snapshot: Snapshot, name: str) -> Progress:
         return _UNSEEN
     done = status.state == "complete" and status.target == template_hash(snapshot.pools[name])
     over = done or status.state in ("failed", "reverted")
-    return Progress(f"{status.state}: {status.message}", status.hint, status.state in FAILED, over, status.evidence)
+    hint = traits(Cause.MODEL_REFUSED).hint if NO_TOKEN in status.message else status.hint
+    return Progress(f"{status.state}: {status.message}", hint, status.state in FAILED, over, status.evidence)
 
 
 def scale_progress(snapshot: Snapshot, name: str) -> Progress:

@@ -56,7 +56,7 @@ async def test_gated_model_after_the_token_is_added(
         async with templated(tmp_path, nodes=nodes) as cluster:
             last_group = f"group/tiny-{nodes - 1}"
             await cluster.apply_pool(1, cluster.template(model_path=hub.repo))
-            await wait_for_status(cluster, f"{last_group} failed.*no token")
+            assert "node.hub.tokenFile=@FILE" in await wait_for_status(cluster, f"{last_group} failed.*no token")
             await wait_for_finding(cluster, "^BAD", "pool/tiny", "no token")
             (tmp_path / "token").write_text(hub.token)
             if is_restarted:

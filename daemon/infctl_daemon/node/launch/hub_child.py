@@ -21,7 +21,14 @@ import msgspec
 import psutil
 
 from infctl.adapters import hub_cache
-from infctl.domain.engine.hub import CONFIG_FILES, SELECTION_VERSION, needed_files, support_files, weight_files
+from infctl.domain.engine.hub import (
+    CONFIG_FILES,
+    NO_TOKEN,
+    SELECTION_VERSION,
+    needed_files,
+    support_files,
+    weight_files,
+)
 
 PARALLEL_FILES = 4
 REPORT_INTERVAL = 0.25  # at 25 Gbit/s, less than the reserved space arrives between two checks of the disk
@@ -195,7 +202,7 @@ def _explain(error: BaseException, job: HubJob) -> HubReport:
     from huggingface_hub import errors, get_token
 
     token = job.token or get_token()
-    access = "the daemon's token has no access to it" if token else "the daemon has no token"
+    access = "the daemon's token has no access to it" if token else NO_TOKEN
     refusals: tuple[tuple[Any, str], ...] = (
         (errors.GatedRepoError, f"it is gated, and {access}"),
         (errors.RepositoryNotFoundError, f"it does not exist, or it is private and {access}"),
