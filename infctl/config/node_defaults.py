@@ -11,6 +11,8 @@ from infctl.config.host_address import LOOPBACK
 CLEANUP_AFTER_SECONDS = 86_400
 CLEANUP_LOGS = True
 IMAGE_RUNTIME: Literal["auto"] = "auto"
+SGLANG_LINK = "/opt/infctl/sglang"  # to what `--install-sglang` has installed, whatever its version and build
+SGLANG_PYTHON = f"{SGLANG_LINK}/bin/python"
 
 
 def default_node_name() -> str:

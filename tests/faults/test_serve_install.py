@@ -4,7 +4,6 @@ import os
 import socket
 import subprocess
 import sys
-import zipfile
 
 import httpx
 import pytest
@@ -13,19 +12,11 @@ from infctl.adapters.etcd_binary import find_etcd
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.test_serve_on_gpus import SERVER
 from tests.support.clusters.serve import INFCTL, Home, serving
+from tests.support.engines.fake_toolchain import write_cuda, write_wheel
 from tests.support.gpu import nvml
 from tests.support.processes.terminal import Terminal
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
-
-
-def write_wheel(folder):
-    with zipfile.ZipFile(folder / "sglang-1.0.1-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("sglang/__init__.py", "")
-        wheel.writestr("sglang/launch_server.py", SERVER.replace("sys.executable", repr(sys.executable)))
-        wheel.writestr("sglang-1.0.1.dist-info/METADATA", "Metadata-Version: 2.1\nName: sglang\nVersion: 1.0.1\n")
-        wheel.writestr("sglang-1.0.1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("sglang-1.0.1.dist-info/RECORD", "")
 
 
 def interrupt_installation(home):
@@ -42,7 +33,7 @@ def interrupt_installation(home):
 
 def test_an_interrupted_installation_is_not_used_and_the_next_one_serves(tmp_path):
     write_model(tmp_path / "model")
-    write_wheel(tmp_path)
+    write_wheel(tmp_path, SERVER.replace("sys.executable", repr(sys.executable)))
     home = Home(tmp_path, XDG_CACHE_HOME=str(tmp_path / "cache"), INFCTL_ETCD=str(find_etcd().path), SGLANG="")
     home.env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "no_proxy": "*"}
     gpus = nvml.Scenario(tmp_path, count=1)
@@ -57,6 +48,11 @@ def test_an_interrupted_installation_is_not_used_and_the_next_one_serves(tmp_pat
         terminal.answer("[y/N]", "n")
         assert terminal.end()[0] == 2
     assert not list(tmp_path.glob("cache/infctl/sglang*"))
+
+    home.env["CUDA_HOME"] = str(tmp_path / "cuda")
+    refused = home.run("serve", "model", "--install")
+    assert refused.returncode == 2 and "hint: install cuda-toolkit-13" in refused.stderr
+    write_cuda(tmp_path / "cuda")
 
     interrupt_installation(home)
     (packages,) = tmp_path.glob("cache/infctl/sglang-1.0.1-cuda/lib/*/site-packages")

@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from infctl.adapters.hub_cache import find_config
+from infctl.config.node_defaults import SGLANG_PYTHON
 from infctl.domain.errors import StartFailed
 from infctl_daemon.proc import cgroupfs, ports
 
@@ -113,7 +114,10 @@ def check_interpreter(python: str) -> HostProblem | None:
     if os.access(python, os.X_OK):
         return None
     message = f"interpreter {python} does not exist or cannot be run"
-    return HostProblem("InterpreterMissing", message, "install it, or correct spec.python")
+    hint = "install it, or correct spec.python"
+    if python == SGLANG_PYTHON:
+        hint = "on this host, repeat infctl cluster init or join with --install-sglang; or deploy with --python"
+    return HostProblem("InterpreterMissing", message, hint)
 
 
 def check_runtime(find_program: Callable[[], str]) -> HostProblem | None:

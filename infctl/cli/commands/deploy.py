@@ -20,6 +20,7 @@ from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.local.cluster import specs_of
 from infctl.client.ops.apply import ApplyOutcome, apply_specs
+from infctl.client.ops.identities import list_controls, list_identities
 from infctl.client.ops.pool_changes import resume
 from infctl.client.query.chat import asks_for_key
 from infctl.client.serve.arguments import read_arguments
@@ -35,6 +36,9 @@ HELP = """Create or change a model's pool in the current cluster, and wait until
 MODEL is a Hugging Face ID, or a folder on the nodes. The flags of `python -m sglang.launch_server` can follow, and
 replace those that the pool had. With --min 0 it gives up its GPUs while idle, and a request wakes it. Exit code 4:
 timed out, and the controller continues.
+
+Without --python or --image, a new pool uses the SGLang of another pool, or else that of `infctl cluster init
+--install-sglang` on each node.
 
 \b
 Examples:
@@ -121,7 +125,9 @@ def deploy(
 
     async def run() -> None:
         async with open_cluster(cluster_target) as (store, keys):
-            deployment = Deployment(arguments, options, await read_prefixes(store, keys, ("nodes", "pools", "groups")))
+            snapshot = await read_prefixes(store, keys, ("nodes", "pools", "groups"))
+            controls = list_controls(await list_identities(store, keys))
+            deployment = Deployment(arguments, options, snapshot, has_control_hosts=bool(controls))
             specs = specs_of([deployment.document])
             for note in (*notes, *deployment.notes):
                 io.err(io.printable(f"note: {note}"))

@@ -17,12 +17,12 @@ from infctl.cli.output.first_request import print_first_request
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.local.cluster import specs_of
+from infctl.client.local.host import SglangMissing
 from infctl.client.local.interpreter import cached_environment, wanted_version
 from infctl.client.local.plan import Layout
 from infctl.client.local.sglang_install import NEEDED_GB, install
 from infctl.client.serve import process, run
 from infctl.client.serve.arguments import read_arguments
-from infctl.client.serve.host import SglangMissing
 from infctl.client.serve.image import add_image
 from infctl.client.serve.instance import Instance
 from infctl.client.serve.plan import ServePlan, add_gateway_limits, add_kv_memory, add_kv_store, make_plan, port_of

@@ -21,10 +21,13 @@ def wanted_version() -> str:
     return os.environ.get("SGLANG") or SGLANG_VERSION
 
 
+def environment_name(*, for_cpu: bool) -> str:
+    return f"sglang-{wanted_version()}{'' if for_cpu else '-cuda'}"
+
+
 def cached_environment(*, for_cpu: bool) -> Path:
     """Return where `serve --install` puts SGLang. `make sglang` installs the build for CPUs."""
-    suffix = "" if for_cpu else "-cuda"
-    return cache_home() / f"sglang-{wanted_version()}{suffix}"
+    return cache_home() / environment_name(for_cpu=for_cpu)
 
 
 def sglang_python() -> Path:

@@ -15,9 +15,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
 
+from infctl.client.local.toolchain import Python, check_toolchain
 from infctl.domain.errors import InfctlError
 
 SGLANG_VERSION = "1.0.1"
@@ -51,14 +51,28 @@ def is_installed(folder: Path) -> bool:
     return (folder / _STAMP).exists() and (folder / "bin/python").exists()
 
 
-def install(folder: Path, version: str, on_progress: Callable[[str], None], *, for_cpu: bool) -> None:
-    """Do nothing if the folder has this build already. Raises InstallFailed."""
+def check(folder: Path, warn: Callable[[str], None], *, for_cpu: bool, for_services: bool) -> Python:
+    """Return the interpreter to install with. Raises InfctlError if the host lacks tools or room."""
+    python = check_toolchain(warn, for_cpu=for_cpu, for_services=for_services)
+    disk = next(filter(os.path.exists, folder.parents))
+    free_gb = shutil.disk_usage(disk).free // 10**9
+    if free_gb < NEEDED_GB and not folder.exists():
+        hint = "make room there" if for_services else "make room, or set XDG_CACHE_HOME to a larger disk"
+        raise InstallFailed(f"SGLang needs at least {NEEDED_GB} GB, and {disk} has {free_gb} GB free", hint=hint)
+    return python
+
+
+def install(
+    folder: Path, version: str, on_progress: Callable[[str], None], *, for_cpu: bool, for_services: bool = False
+) -> None:
+    """Do nothing if the folder has this build already. `for_services`: all users may run it. Raises InfctlError."""
     requirements = [f"sglang=={version}"]
     if for_cpu:
         of_version = _CPU_REQUIREMENTS_OF.get(version, _CPU_REQUIREMENTS_OF[SGLANG_VERSION])  # a guess for a newer one
         requirements = [*_CPU_REQUIREMENTS.split(), *of_version.split()]
     recipe = "\n".join([version, *requirements, _CPU_KERNELS.read_text()])
     digest = hashlib.sha256(recipe.encode()).hexdigest()[:16]
+    umask = os.umask(0o022) if for_services else None
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with open(f"{folder}.lock", "w") as lock:
@@ -66,13 +80,18 @@ def install(folder: Path, version: str, on_progress: Callable[[str], None], *, f
             installation.wait_for_lock()
             if is_installed(folder) and (folder / _STAMP).read_text().strip() == digest:
                 return
-            installation.create_environment()
+            if (folder / _UNFINISHED).exists():  # pip may take half a package for a whole one
+                shutil.rmtree(folder)
+            installation.create_environment(check(folder, on_progress, for_cpu=for_cpu, for_services=for_services))
             installation.pip(*requirements)
             if for_cpu:
                 installation.add_cpu_build(version)
             installation.finish(digest)
     except OSError as error:
         raise InstallFailed(f"cannot install SGLang into {folder}: {error}") from None
+    finally:
+        if umask is not None:
+            os.umask(umask)
 
 
 class _Installation:
@@ -92,25 +111,19 @@ class _Installation:
                 self._report("waiting for another installation")
                 time.sleep(_PROGRESS_SECONDS)
 
-    def create_environment(self) -> None:
+    def create_environment(self, base: Python) -> None:
         folder = self._folder
         (folder / _STAMP).unlink(missing_ok=True)
         self._log.write_text("")
-        if (folder / _UNFINISHED).exists():  # pip may take half a package for a whole one
-            shutil.rmtree(folder)
         if not folder.exists():
-            free_gb = shutil.disk_usage(folder.parent).free // 10**9
-            if free_gb < NEEDED_GB:
-                message = f"SGLang needs at least {NEEDED_GB} GB, and {folder.parent} has {free_gb} GB free"
-                raise InstallFailed(message, hint="make room, or set XDG_CACHE_HOME to a larger disk")
             folder.mkdir()
             (folder / _UNFINISHED).touch()
         if os.path.exists(self._python):
             return
-        if find_spec("ensurepip") is None and shutil.which("uv"):  # Debian without python3-venv
-            self._run("uv", "venv", "--seed", "--allow-existing", "--python", sys.executable, str(folder))
-        else:
-            self._run(sys.executable, "-m", "venv", str(folder))
+        if base.has_ensurepip:
+            self._run(base.path, "-m", "venv", str(folder))
+        else:  # Debian without python3-venv
+            self._run("uv", "venv", "--seed", "--allow-existing", "--python", base.path, str(folder))
 
     def pip(self, *arguments: str) -> None:
         self._run(self._python, "-m", "pip", "install", "--no-user", *arguments)
@@ -134,7 +147,7 @@ class _Installation:
         with open(self._log, "ab") as log, tempfile.TemporaryDirectory(dir=self._folder) as temporary:
             env = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
             # /tmp is often too small, and pip would count what is on PYTHONPATH as installed
-            env |= {"TMPDIR": temporary, "PYTHONPATH": "", "PYTHONUNBUFFERED": "1"}
+            env |= {"TMPDIR": temporary, "PYTHONPATH": "", "PYTHONSAFEPATH": "1", "PYTHONUNBUFFERED": "1"}
             process = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, pass_fds=[self._lock]
             )
@@ -166,5 +179,5 @@ class _Installation:
 if __name__ == "__main__":
     try:
         install(Path(sys.argv[1]).absolute(), sys.argv[2], lambda _: None, for_cpu=True)
-    except InstallFailed as failure:
+    except InfctlError as failure:
         sys.exit(f"{failure.message}\n{failure.hint}")

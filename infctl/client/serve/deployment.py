@@ -11,12 +11,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from infctl.client.local import host
 from infctl.client.local.plan import Engine
 from infctl.client.local.processes import boot_id
 from infctl.client.ops.diff import canonical
-from infctl.client.serve import host, plan
+from infctl.client.serve import plan
 from infctl.client.serve.arguments import SglangArguments
 from infctl.client.serve.image import add_image
+from infctl.config.node_defaults import SGLANG_PYTHON
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import ConfigError, Conflict, UsageError
 from infctl.domain.ids import check_name
@@ -25,6 +27,7 @@ from infctl.view.state.snapshot import Snapshot
 
 _MAX_NAME = 48  # leaves room for the suffixes of its groups
 _ENGINE_HINT = "name the nodes' interpreter with --python, or an image with --image"
+_INSTALL_HINT = f"repeat infctl cluster init or join with --install-sglang, or {_ENGINE_HINT}"
 _KEYS = "keys belong to the gateways; see infctl auth key"
 _TLS = "certificates belong to the gateways; set tls in gateway.yaml"
 _GPUS = "the controller chooses GPUs; --gpus narrows its choice"
@@ -73,9 +76,15 @@ def check_flags(arguments: SglangArguments) -> list[str]:
 
 
 class Deployment:
-    """`document` is the pool as `infctl apply` takes it. Raises UsageError, ConfigError or Conflict."""
+    """`document` is the pool as `infctl apply` takes it. Raises UsageError, ConfigError or Conflict.
 
-    def __init__(self, arguments: SglangArguments, options: DeployOptions, snapshot: Snapshot) -> None:
+    `has_control_hosts`: the cluster is from `infctl cluster init`, so its hosts may have infctl's own SGLang.
+    """
+
+    def __init__(
+        self, arguments: SglangArguments, options: DeployOptions, snapshot: Snapshot, *, has_control_hosts: bool
+    ) -> None:
+        self._has_control_hosts = has_control_hosts
         self._arguments = arguments
         self._options = options
         self._snapshot = snapshot
@@ -197,7 +206,7 @@ class Deployment:
             template["python"] = options.python or python_in_image
             add_image(template, self.notes, options.image, options.mounts or template.get("mounts", ()))
         elif options.python:
-            python = host.find_python(options.python, hardware) if can_look else options.python
+            python = self._find_python(options.python, hardware) if can_look else options.python
             template |= {"python": python, "mounts": []}
             template.pop("image", None)
         elif (self._existing and not options.engine) or template["python"] or template.get("image"):
@@ -209,13 +218,20 @@ class Deployment:
         elif neighbour and neighbour.python:
             template["python"] = neighbour.python
             self.notes.append(f"using {neighbour.python}, as another pool does; --python changes that")
-        elif can_look:
-            try:
-                template["python"] = host.find_python("", hardware)
-            except ConfigError as error:
-                raise ConfigError(error.message, reason=error.reason, hint=_ENGINE_HINT) from None
+        elif can_look and not (self._has_control_hosts and os.path.exists(SGLANG_PYTHON)):
+            template["python"] = self._find_python("", hardware)
+        elif template["engine"] == Engine.SGLANG and self._has_control_hosts:
+            template["python"] = SGLANG_PYTHON
+            self.notes.append(f"using {SGLANG_PYTHON}, from --install-sglang on each node; --python changes that")
         elif template["engine"] == Engine.SGLANG and not neighbour:
             raise UsageError("the cluster has no pool that shows where SGLang is", hint=_ENGINE_HINT)
+
+    def _find_python(self, requested_python: str, hardware: str) -> str:
+        try:
+            return host.find_python(requested_python, hardware)
+        except ConfigError as error:  # its hint is for `infctl serve`
+            hint = _INSTALL_HINT if self._has_control_hosts else _ENGINE_HINT
+            raise ConfigError(error.message, reason=error.reason, hint=hint) from None
 
 
 def _make_pool(name: str) -> dict[str, Any]:

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from infctl.adapters import weight_cache
-from infctl.client.serve import gpus, host
+from infctl.client.local import host
+from infctl.client.serve import gpus
 from infctl.client.serve.arguments import SglangArguments
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import ConfigError

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from infctl.adapters.hub_cache import find_config
+from infctl.client.local import host
 from infctl.client.local.interpreter import cached_environment
 from infctl.client.local.plan import Engine, Layout
-from infctl.client.serve import host
 from infctl.client.serve.arguments import SglangArguments
 from infctl.client.serve.instance import DEFAULT_PORT
 from infctl.client.serve.placement import Placement, place

@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from infctl.adapters import weight_cache
 from infctl.adapters.weight_cache import MODULE
-from infctl.client.serve.host import sample_gpus
+from infctl.client.local.host import sample_gpus
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.standby import process_tree, wait_gone, wait_standby

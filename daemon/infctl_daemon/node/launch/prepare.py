@@ -37,6 +37,7 @@ from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_folder, tokenizer_for
 from infctl_daemon.proc import oci, ports, procfs, spawn
 from infctl_daemon.proc.engine_user import popen_as
+from infctl_daemon.proc.host_checks import check_interpreter
 from infctl_daemon.proc.state_file import write_durably
 
 PORT_WAIT = 5.0  # the kernel may hold a port briefly after SIGKILL; any longer and another process has it
@@ -51,8 +52,8 @@ async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[st
     if spec.image and spec.engine == "sglang":
         image = await context.images.get(spec)
         return await check_image(spec, image.id, partial(_run_in_image, context, spec), warn)
-    if spec.python and not os.access(spec.python, os.X_OK):
-        raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
+    if spec.python and (problem := check_interpreter(spec.python)):
+        raise StartFailed(f"{problem.message}; {problem.hint}")
     return await check_version(spec, engine_env(context, spec), warn, **popen_as(context.containers.user))
 
 

@@ -137,6 +137,7 @@ def test_no_reserved_flag_reaches_the_engine(serve, flag):
         ("./nowhere/model", "neither a folder nor"),
         (".", "not a folder with a config.json"),
         (CPU, f"SGLang is not installed in {sys.executable}"),
+        (CPU, "replace --python with --install"),
     ],
 )
 def test_a_line_that_cannot_work_is_refused_before_anything_starts(serve, tmp_path, line, message):

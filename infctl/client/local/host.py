@@ -50,9 +50,15 @@ def find_python(requested_python: str, hardware: str) -> str:
     message = f"SGLang is not installed in {', '.join(tried)}"
     if not tried:
         message = f"{requested_python or 'INFCTL_SGLANG_ENV'} is no interpreter"
-    if hardware in ("cpu", "cuda") and not requested_python and not os.environ.get("INFCTL_SGLANG_ENV"):
+    if hardware not in ("cpu", "cuda"):
+        hint = _FIND_HINT
+    elif requested_python:
+        hint = "name an interpreter that has it, or replace --python with --install, and infctl installs SGLang"
+    elif os.environ.get("INFCTL_SGLANG_ENV"):
+        hint = "correct INFCTL_SGLANG_ENV, or unset it and add --install, and infctl installs SGLang"
+    else:
         raise SglangMissing(message, for_cpu=hardware == "cpu")
-    raise ConfigError(message, reason=SglangMissing.reason, hint=_FIND_HINT)
+    raise ConfigError(message, reason=SglangMissing.reason, hint=hint)
 
 
 def check_driver(sample: NodeSample) -> None:
