@@ -108,7 +108,7 @@ def listen_as_member(state: HostState) -> Iterator[None]:
 async def check_cluster(state: HostState, reply: Reply) -> None:
     versions = {"infctl": (__version__, reply.version)}
     if state.is_control:
-        versions["etcd"] = (etcd_member.find_programs().version_text, reply.etcd_version)
+        versions["etcd"] = (etcd_member.find_programs(reply.etcd_version).version_text, reply.etcd_version)
     for program, (ours, theirs) in versions.items():
         if ours.split(".")[:2] != theirs.split(".")[:2]:
             raise ConfigError(f"this host has {program} {ours}, and the cluster {theirs}", hint="install the same")

@@ -201,6 +201,7 @@ async def join(options: HostOptions, token: Token) -> None:
     with preflight.listen_as_member(state):
         reply = await api.call(controls, ca, "check", request)
     await preflight.check_cluster(state, reply)
+    etcd_version = reply.etcd_version
     if not _begin(state, options):
         return
     request = replace(request, signing_requests=certificates.make_signing_requests(state.kind))
@@ -209,7 +210,7 @@ async def join(options: HostOptions, token: Token) -> None:
     state.cluster = reply.cluster
     if state.is_control and state.other_controls:
         options.on_progress("adding its etcd member")
-        await etcd_member.install()
+        await etcd_member.install(etcd_version)
         await etcd_member.join(state, state.other_controls)
         state.cluster = replace(state.cluster, controls=sorted([*state.other_controls, state.address]))
     if not state.unfinished:  # all control hosts may have changed while it was off
