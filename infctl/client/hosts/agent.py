@@ -98,6 +98,7 @@ class Agent:
             certificates=certificates.read_expiries(state.kind),
             snapshot_at=snapshots.last_taken_at() if state.is_control else 0.0,
             snapshot_problem=self._problems.get("snapshot", ""),
+            snapshot_seconds=state.cluster.snapshot_seconds,
             settings=values,
             settings_id=self._settings_id,
             settings_problem=self._settings_problem,

@@ -33,6 +33,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     certificates: dict[str, float] = {}  # when each expires
     snapshot_at: float = 0.0
     snapshot_problem: str = ""
+    snapshot_seconds: float = 0.0  # the interval; 0.4.0 did not report it
     settings: dict[str, str] | None = None
     settings_id: str = ""
     settings_problem: str = ""
