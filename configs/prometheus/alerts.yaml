@@ -37,6 +37,39 @@ groups:
           summary: A gateway has no routable group
           description: "{{ $labels.instance }} cannot serve any request. Check infctl get groups."
 
+  # These need the jobs infctl-node and infctl-gateway, as in cluster.yml.
+  - name: infctl-hosts
+    rules:
+      - alert: InfctlClusterDown
+        expr: infctl:gateways:up == 0
+        for: 2m  # longer than the restart of an only gateway
+        labels: {severity: page}
+        annotations:
+          summary: No gateway of the cluster answers
+          description: "The cluster is down, or Prometheus cannot reach it. Check the hosts, then run infctl doctor."
+      - alert: InfctlHostDown
+        expr: infctl:target:down{job="infctl-node"} unless on (cluster) infctl:gateways:up == 0
+        for: 10m  # a GPU server can take several minutes to reboot
+        labels: {severity: warn}
+        annotations:
+          summary: A host does not answer
+          description: "The host or the node daemon at {{ $labels.instance }} is down. Find it with infctl get nodes, and start or delete it."
+      - alert: InfctlGatewayDown
+        expr: infctl:target:down{job="infctl-gateway"} unless on (cluster) infctl:gateways:up == 0
+        for: 10m  # as for a host
+        labels: {severity: warn}
+        annotations:
+          summary: A gateway does not answer
+          description: "The gateway at {{ $labels.instance }} is down, and others still answer. See journalctl -u infctl-gateway there."
+      - alert: InfctlBackupOld
+        # a snapshot may take ten minutes; the wait gives a host that was off the time to take one
+        expr: time() - infctl_node_last_snapshot_seconds > infctl_node_snapshot_interval_seconds + 900
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: A control host has no recent snapshot of etcd
+          description: "The snapshot on {{ $labels.instance }} is overdue or missing. See infctl doctor, and systemctl status infctl-cluster there."
+
   - name: infctl-workers
     rules:
       - alert: InfctlNoSpareGroup

@@ -36,3 +36,19 @@ groups:
             / (sum by (cluster) (increase(infctl_gateway_migrations_total{outcome=~"resumed|failed"}[1h])) > 0)
       - record: infctl:client_gap_seconds:p95_1h
         expr: histogram_quantile(0.95, sum by (cluster, kind, le) (increase(infctl_gateway_client_gap_seconds_bucket[1h])))
+
+  - name: infctl-targets
+    interval: 15s
+    rules:
+      - record: infctl:gateways:up
+        expr: sum by (cluster) (up{job="infctl-gateway"})
+      # Targets that should answer and do not. Prometheus keeps the last list of a control host that has died, so a
+      # deleted host can stay a target: where control hosts answer, only what they list counts.
+      - record: infctl:target:down
+        expr: |
+          up{job=~"infctl-node|infctl-gateway"} == bool 0 > 0
+            unless (
+              up and on (cluster) infctl_node_cluster_targets
+                unless on (cluster, instance)
+                  label_replace(max by (cluster, target) (infctl_node_cluster_targets), "instance", "$1", "target", "(.+)")
+            )

@@ -124,6 +124,74 @@ def test_only_pools_in_trouble_raise_alerts(tmp_path: Path) -> None:
     assert code == 0, output
 
 
+def test_alerts_for_dead_hosts_dead_clusters_and_old_backups(tmp_path: Path) -> None:
+    """Each case is a cluster of its own, with one sample per minute. Faults begin after five minutes."""
+    alive, dead = "1x60", "1x5 0x55"
+    series: dict[str, str] = {}
+
+    def add_host(cluster: str, host: str, values: str, *, listed: str = alive, gateway: str = "") -> None:
+        for job, port, up in (("node", 8070, values), ("gateway", 8081, gateway)):
+            if up:
+                series[f'up{{cluster="{cluster}",job="infctl-{job}",instance="{host}:{port}"}}'] = up
+            for control in ("a", "b") if up and listed else ():
+                labels = f'cluster="{cluster}",instance="{control}:8070",node="{host}",target="{host}:{port}"'
+                series[f"infctl_node_cluster_targets{{{labels}}}"] = listed
+
+    for cluster in ("dead-worker", "dead-control", "dead-gateway", "reboot", "deleted"):
+        add_host(cluster, "a", alive, gateway=alive)
+    add_host("dead-worker", "c", dead)
+    add_host("dead-control", "c", dead, gateway=dead)
+    add_host("dead-gateway", "c", alive, gateway=dead)
+    add_host("reboot", "c", "1x32 0x7 1x20", gateway="1x32 0x7 1x20")
+    add_host("deleted", "c", dead, gateway=dead, listed="1x20 stale")  # it stays a target
+    for host in "ab":
+        add_host("all-off", host, dead, gateway=dead, listed="1x5 stale")
+        add_host("prometheus-restarted", host, "_x30 0x30", gateway="_x30 0x30", listed="")
+        add_host("manual", host, alive, gateway=alive, listed="")
+    add_host("manual-dead", "a", alive, gateway=alive, listed="")
+    add_host("manual-dead", "c", dead, listed="")
+    add_host("serve", "a", "", gateway=alive, listed="")
+    series['up{cluster="serve",job="other",instance="c:9100"}'] = dead
+    day = 86400  # the test's clock starts at 0
+    for cluster, taken_at, interval in (
+        ("old", -day // 2, day // 2),
+        ("weekly", -6 * day, 7 * day),
+        ("just-due", 40 * 60 - day - 600, day),
+        ("missing", -50 * 365 * day, 365 * day),
+    ):
+        labels = f'{{cluster="{cluster}",instance="a:8070"}}'
+        series[f"infctl_node_last_snapshot_seconds{labels}"] = f"{taken_at}+0x60"
+        series[f"infctl_node_snapshot_interval_seconds{labels}"] = f"{interval}x60"
+    alerts = [
+        ("InfctlHostDown", "dead-worker", "c:8070"),
+        ("InfctlHostDown", "dead-control", "c:8070"),
+        ("InfctlGatewayDown", "dead-control", "c:8081"),
+        ("InfctlGatewayDown", "dead-gateway", "c:8081"),
+        ("InfctlHostDown", "manual-dead", "c:8070"),
+        ("InfctlClusterDown", "all-off", ""),
+        ("InfctlClusterDown", "prometheus-restarted", ""),
+        ("InfctlBackupOld", "old", "a:8070"),
+        ("InfctlBackupOld", "missing", "a:8070"),
+    ]
+    expected = [
+        {"labels": f'{{alertname="{alert}",cluster="{cluster}"' + (f',instance="{at}"}}' if at else "}"), "value": 1}
+        for alert, cluster, at in alerts
+    ]
+    firing = 'sum by (alertname, cluster, instance) (ALERTS{alertstate="firing"})'
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": "5m", "exp_samples": []},
+            {"expr": firing, "eval_time": "40m", "exp_samples": expected},
+        ],
+    }
+    file = tmp_path / "test.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(path) for path in RULES], "tests": [test]}))
+    code, output = promtool("test", "rules", file)
+    assert code == 0, output
+
+
 def _expected_alert(rule: dict[str, Any], labels: str) -> dict[str, Any]:
     """Return the expected alert, with its templates expanded."""
     filled = {word: text.replace("{{ $labels.instance }}", "gw1") for word, text in rule["annotations"].items()}

@@ -45,6 +45,7 @@ from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.api.metrics_collector import node_metrics
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.api.server import ReadApiServer
+from infctl_daemon.node.api.targets import ScrapeTargets
 from infctl_daemon.node.cluster.events import EventWriter
 from infctl_daemon.node.cluster.gateways import GatewayPoller, poll_interval
 from infctl_daemon.node.cluster.leases import SpareLease
@@ -128,6 +129,7 @@ class Agent:
         self._controller = Controller(
             self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._run_leader_tasks
         )
+        self._targets = ScrapeTargets(self._store, self._keys, settings.node)
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
         self.synced = asyncio.Event()
@@ -267,7 +269,7 @@ class Agent:
         if self._gpus is not None:
             self._start_tasks(self._gpus.run())
         self._start_tasks(self._watch_store(watcher, ended), self._api.run(), self._pulls.run(), self._host.run())
-        self._start_tasks(self._models.run())
+        self._start_tasks(self._models.run(), self._targets.run())
         self._start_tasks(self._controller.run())
         controller_task = self._tasks[-1]
         stopping = asyncio.ensure_future(self.stop.wait())
@@ -323,8 +325,9 @@ class Agent:
             listed=self.synced.is_set,
         )
         reporter.gpus = self._gpus
+        reporter.list_targets = self._targets.build_groups
         reporter.collect_metrics = lambda: chain(
-            node_metrics(self._context, self._loops, membership), self._controller.metrics()
+            node_metrics(self._context, self._loops, membership, self._targets), self._controller.metrics()
         )
         settings = self._settings
         return ReadApiServer(

@@ -41,6 +41,20 @@ LAST_DRILL = NODE.gauge(
 LEASE_HELD = NODE.gauge("lease_held", "1 while the node's lease is known to be valid.")
 LEASES_LOST = NODE.counter("lost_leases", "Node leases that expired or were revoked.")
 
+# control hosts
+TARGETS = NODE.gauge(
+    "cluster_targets",
+    "Always 1; on control hosts, each daemon and gateway of a host that has joined and was not deleted.",
+    node=(),
+    target=(),
+)
+LAST_SNAPSHOT = NODE.gauge(
+    "last_snapshot_seconds", "Time of this control host's newest snapshot, in Unix seconds; 0 if none.", unit="seconds"
+)
+SNAPSHOT_INTERVAL = NODE.gauge(
+    "snapshot_interval_seconds", "How often this control host should save a snapshot.", unit="seconds"
+)
+
 # shared KV stores
 KV_UP = NODE.gauge("kv_store_up", "1 if the last sweep of the pool's KV store succeeded.", pool=())
 KV_BYTES = NODE.gauge("kv_store_bytes", "Size of the pool's KV store at its last sweep.", unit="bytes", pool=())

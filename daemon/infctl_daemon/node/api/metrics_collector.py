@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from infctl.domain.group.machine import Phase
 from infctl.domain.lease import LeaseState
 from infctl_daemon.node import metrics
+from infctl_daemon.node.api.targets import ScrapeTargets
 from infctl_daemon.node.cluster.membership import Membership
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
@@ -15,7 +16,9 @@ from infctl_daemon.runtime.metrics import Family, Metric, Rows
 from infctl_daemon.runtime.process_metrics import process_metrics
 
 
-def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], membership: Membership) -> Iterator[Family]:
+def node_metrics(
+    context: NodeContext, loops: Mapping[str, GroupLoop], membership: Membership, targets: ScrapeTargets
+) -> Iterator[Family]:
     """Yield the node's metrics. A multi-host group is reported by its owner only."""
     yield from process_metrics("noded", context.node)
     counters = context.counters
@@ -26,6 +29,7 @@ def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], membershi
         metrics.LAST_DRILL: {(): round(counters.drilled_at, 3)},
         metrics.LEASE_HELD: {(): int(membership.holding == LeaseState.HELD)},
         metrics.LEASES_LOST: {(): membership.lost},
+        **targets.build_rows(),
     }
     groups = [
         (specs[name][0].pool if name in specs else "", name, loop)

@@ -67,6 +67,7 @@ class NodeReporter:
         self.state_dir = context.state_dir
         self.gpus: GpuWatch | None = None
         self.collect_metrics: Callable[[], Iterable[Family]] = lambda: ()
+        self.list_targets: Callable[[], list[dict[str, Any]]] = list
 
     async def in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*args, **kwargs))

@@ -63,6 +63,7 @@ class ReadApiRoutes:
             "/v1/status": self.status,
             "/v1/groups/{group}/launches": self.launches,
             "/metrics": self.metrics,
+            "/v1/targets": self.targets,
             "/v1/gpus": self.gpus,
             "/v1/incidents": self._incidents.index,
             "/v1/incidents/{incident}": self._incidents.details,
@@ -128,6 +129,9 @@ class ReadApiRoutes:
 
     async def metrics(self, request: web.Request) -> web.Response:
         return await self._engine_metrics.respond(request, self._reporter.collect_metrics())
+
+    async def targets(self, request: web.Request) -> web.Response:
+        return json_response(self._reporter.list_targets())
 
     async def gpus(self, request: web.Request) -> web.Response:
         """Return the latest sample and the workers on each GPU. `gpus` is empty without a sample."""
