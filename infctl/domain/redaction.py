@@ -24,6 +24,7 @@ _FIELD = (
     r"[\w-]{0,64}?(?:(?:api|admin|private|access)[_-]?key|secret(?:[_-]?key)?|password|passwd|passphrase|credentials?"
     r"|(?:access|auth|hf|hub|id|refresh|bearer|session|read|api|github|secret)[_-]?token)"
 )
+_JOIN_TOKEN = r"infctl-(?:worker|control|viewer|operator|admin)-[A-Za-z0-9_-]{80,}"
 _SHAPES = r"sk-[A-Za-z0-9_-]{16,}|hf_[A-Za-z0-9]{16,}|gh[pousr]_[A-Za-z0-9]{20,}|AKIA[0-9A-Z]{16}|k[0-9a-f]{48}"
 
 
@@ -42,12 +43,12 @@ _PATTERNS = (
     # api_key='x', "password": "x"; None is no secret
     _pattern_after(rf"\b{_FIELD}[\"']?\s{{0,4}}[=:]\s{{0,4}}", rf"(?!None\b|null\b){_VALUE}"),
     _pattern_after(r"://", r"[^\s/@:]{1,256}:[^\s/@]{1,256}(?=@)"),
-    _pattern_after("", rf"\b(?:{_SHAPES})\b", re.RegexFlag(0)),
+    _pattern_after("", rf"\b(?:{_SHAPES}|{_JOIN_TOKEN})\b", re.RegexFlag(0)),
     _pattern_after("", r"\beyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]{8,}", re.RegexFlag(0)),
 )
 _PEM = re.compile(r"-----BEGIN [A-Z ]{0,40}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}PRIVATE KEY-----|\Z)", re.DOTALL)
 _MAY_HOLD_SECRET = re.compile(r"key|token|secret|pass|credential|bearer|basic|authorization|://|sk-|hf_|gh[pousr]_|akia|eyj|"
-                       r"k[0-9a-f]{48}", re.I)  # fmt: skip
+                       r"k[0-9a-f]{48}|infctl-[a-z]+-", re.I)  # fmt: skip
 _MAIL = re.compile(r"(?<![\w.+-])[\w.+-]{1,64}@[\w-]{1,63}(?:\.[\w-]{1,63}){1,8}")
 _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w]|\.\d)")
 _IPV6 = re.compile(r"(?<![\w:.])(?:[0-9A-Fa-f]{0,4}:){2,7}[0-9A-Fa-f]{0,4}(?![\w:])")
@@ -60,7 +61,8 @@ _PROMPT = re.compile(
 class Redactor:
     """Redacts the texts of one bundle. `secrets` are removed wherever they occur."""
 
-    def __init__(self, secrets: Iterable[str] = ()) -> None:
+    def __init__(self, secrets: Iterable[str] = (), *, keep_addresses: bool = False) -> None:
+        self._keeps_addresses = keep_addresses
         self._secrets = sorted({secret for secret in secrets if len(secret) >= 8}, key=len, reverse=True)
         self._placeholders: dict[str, str] = {}
 
@@ -79,6 +81,8 @@ class Redactor:
         for secret in self._secrets:
             line = line.replace(secret, REDACTED)
         line = remove_secrets(line)
+        if self._keeps_addresses:
+            return line
         if "@" in line:
             line = _MAIL.sub(lambda match: self._placeholder_for(match[0].lower(), "mail"), line)
         if "." in line:

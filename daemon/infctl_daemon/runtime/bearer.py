@@ -57,6 +57,10 @@ class BearerTokens:
         """Check whether the caller has the viewer role, which may not read prompts or output."""
         return self._path is not None and self._look_up(bearer(headers)) is not False
 
+    def is_operator(self, headers: Mapping[str, str]) -> bool:
+        """Check whether the caller has a token with more than the viewer role. A certificate proves no role."""
+        return self._look_up(bearer(headers)) is False
+
     def _look_up(self, token: str) -> bool | None:
         """Return whether this is a viewer token, or None if it is unknown."""
         matches = [viewer for digest, viewer in self._digests.items() if matches_digest(token, digest)]

@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from infctl.adapters.host_files import HostFiles
 from infctl.client.api.base import RESPONSE_TIMEOUT_S, ReadApi, open_http
 from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import NodeUnreachable
@@ -67,6 +68,10 @@ class DaemonApi(ReadApi):
     async def incidents(self) -> list[IncidentInfo]:
         """Return incidents, newest first. A daemon without incident support responds with 404."""
         return (await self.fetch("/v1/incidents", Incidents)).incidents
+
+    async def host_files(self) -> HostFiles:
+        """Return the host's settings and journals. Release 0.4.0 responds with 404."""
+        return await self.fetch("/v1/bundle", HostFiles)
 
     async def bundle(self, incident: str) -> AsyncIterator[bytes]:
         """Yield an incident's tar.gz in chunks."""

@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from infctl.adapters import host_files
 from infctl.domain.ids import is_launch_id
 from infctl.store.stamp import text_of
 from infctl_daemon.engine.digests import file_digest
@@ -43,6 +44,7 @@ class ReadApiRoutes:
         self._engine_metrics = EngineMetrics(reporter.list_metrics_sources)
         self._on_request = on_request
         self._kv_polls = 0
+        self._bundle_lock = asyncio.Lock()  # a slow journal must leave a thread for the other routes
 
     def gateway_app(self) -> web.Application:
         """Build an application with only the routes that take a launch's engine key."""
@@ -64,6 +66,7 @@ class ReadApiRoutes:
             "/v1/groups/{group}/launches": self.launches,
             "/metrics": self.metrics,
             "/v1/targets": self.targets,
+            "/v1/bundle": self.bundle,
             "/v1/gpus": self.gpus,
             "/v1/incidents": self._incidents.index,
             "/v1/incidents/{incident}": self._incidents.details,
@@ -92,7 +95,7 @@ class ReadApiRoutes:
         try:
             if request.can_read_body:
                 raise ApiError(413, "invalid_request", "this API takes no body")
-            # log and bundle handlers stream their responses and have their own deadlines
+            # log and bundle handlers take longer, and have their own deadlines
             async with asyncio.timeout(None if request.path.endswith(("/log", "/bundle")) else DEADLINE):
                 return await handler(request)
         except ApiError as error:
@@ -132,6 +135,15 @@ class ReadApiRoutes:
 
     async def targets(self, request: web.Request) -> web.Response:
         return json_response(self._reporter.list_targets())
+
+    async def bundle(self, request: web.Request) -> web.Response:
+        """Return the host's redacted settings and journals, which otherwise only root can read."""
+        if not await self._reporter.in_thread(host_files.list_settings):
+            return json_response(host_files.HostFiles())
+        if not self._token.is_operator(request.headers):
+            raise ApiError(403, "unauthorized", "only an operator's token can read journals and settings")
+        async with self._bundle_lock:
+            return json_response(await self._reporter.in_thread(host_files.read_host_files))
 
     async def gpus(self, request: web.Request) -> web.Response:
         """Return the latest sample and the workers on each GPU. `gpus` is empty without a sample."""
