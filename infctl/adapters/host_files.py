@@ -73,7 +73,7 @@ def _read_secrets() -> list[str]:
         secrets.append(str(json.loads((FOLDER / "cluster.json").read_bytes())["secret"]))
     for pattern in _SECRETS:
         with contextlib.suppress(OSError):
-            for path in FOLDER.glob(pattern):
+            for path in set(FOLDER.glob(pattern)) - set(FOLDER.glob("settings/*/*.yaml")):  # copies for a validation
                 with contextlib.suppress(OSError):
                     text = path.read_text(errors="replace")
                     secrets += [text.strip(), *text.split()]

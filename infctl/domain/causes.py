@@ -150,8 +150,8 @@ _TRAITS: dict[Cause, Traits] = {
     ),
     Cause.MODEL_REFUSED: Traits(
         Kind.START, Recovery.NEVER, Routing.STOP,
-        hint="check the id in spec.modelPath; a gated or private model needs a token: run sudo infctl cluster config "
-        "set node.hub.tokenFile=@FILE on a control host, or set hub.tokenFile in node.yaml",
+        hint="check the id in spec.modelPath; a gated or private model needs a token: run infctl cluster config "
+        "set node.hub.tokenFile=@FILE, or set hub.tokenFile in node.yaml",
     ),
     Cause.MODEL_TOO_LARGE: Traits(
         Kind.START, Recovery.NEVER, Routing.STOP,

@@ -354,6 +354,10 @@ class Keys:
     def settings_change(self) -> str:
         return f"{self.access}settings-change"
 
+    @property
+    def etcd_upgrade(self) -> str:
+        return f"{self.access}etcd-upgrade"
+
     def parts(self, key: str) -> tuple[str, ...]:
         """Split a key below the root; return () for a key of another cluster."""
         return tuple(key[len(self.root) :].split("/")) if key.startswith(self.root) else ()

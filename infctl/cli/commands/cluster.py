@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import typer
 
@@ -19,7 +22,7 @@ from infctl.cli.runner import run_async
 from infctl.cli.token_input import TokenArgument, TokenFile, read_token
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.cluster_status import read_status
-from infctl.client.hosts import setup
+from infctl.client.hosts import setup, sglang
 from infctl.client.hosts.agent import Agent
 from infctl.client.hosts.state import (
     CLIENT_PORT,
@@ -33,6 +36,7 @@ from infctl.config.host_address import in_url
 from infctl.domain.errors import StoreUnavailable
 from infctl.domain.ids import check_name
 
+T = TypeVar("T")
 DEFAULT_CERTIFICATE_SECONDS = 90 * 86400.0  # a host that is off for up to 45 days returns with valid ones
 DEFAULT_SNAPSHOT_SECONDS = 12 * 3600.0  # five of them cover a weekend
 
@@ -94,6 +98,11 @@ Examples:
 """
 
 
+InstallSglang = Annotated[
+    bool, typer.Option("--install-sglang", help="Also install SGLang for the engines; it takes minutes and gigabytes.")
+]
+
+
 def command() -> Any:
     pages: dict[Callable[..., None], str] = {
         init: INIT, join: JOIN, status: STATUS, upgrade: UPGRADE, snapshot: SNAPSHOT, restore: RESTORE, leave: LEAVE,
@@ -109,6 +118,19 @@ def command() -> Any:
     return LazyGroup(
         "cluster", help=summary, synonyms={"create": "init", "reset": "leave"}, sections={"Commands": commands}
     )
+
+
+def _set_up(
+    work: Callable[[setup.HostOptions], Awaitable[T]], options: setup.HostOptions, *, install_sglang: bool
+) -> T:
+    """SGLang comes after all checks, and before the host can be given a replica."""
+    if install_sglang:
+        sglang.check(print_progress)
+    if install_sglang and not options.dry_run:
+        change_host(lambda: work(replace(options, dry_run=True, on_progress=lambda _: None)))
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that pip ends too
+        sglang.install(print_progress)
+    return change_host(lambda: work(options))
 
 
 def init(
@@ -129,6 +151,7 @@ def init(
         str | None,
         typer.Option("--snapshot-interval", metavar="TIME", help="By default 12h. Each control host keeps five."),
     ] = None,
+    install_sglang: InstallSglang = False,
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
@@ -148,7 +171,7 @@ def init(
         gateway_names=given.get("gatewayNames", []),
     )
     options = setup.HostOptions(name, check_address(address), dry_run, force, print_progress)
-    if tokens := change_host(lambda: setup.init(options, settings)):
+    if tokens := _set_up(partial(setup.init, cluster=settings), options, install_sglang=install_sglang):
         run_async(setup.apply_flags(given, print_progress))
         io.out(f"The gateway is at https://{in_url(require_state().address)}:{CLIENT_PORT}")
         io.out(f"Its CA is {FOLDER}/ca.pem, and a first API key is in {setup.FIRST_KEY}")
@@ -161,12 +184,13 @@ def join(
     token_file: TokenFile = "",
     name: Name = "",
     address: Address = "",
+    install_sglang: InstallSglang = False,
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
     parsed = parse_token(read_token(token, token_file))
     options = setup.HostOptions(name or parsed.name, check_address(address), dry_run, force, print_progress)
-    change_host(lambda: setup.join(options, parsed))
+    _set_up(partial(setup.join, token=parsed), options, install_sglang=install_sglang)
 
 
 def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:

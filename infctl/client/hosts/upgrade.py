@@ -14,9 +14,13 @@ from packaging.version import Version
 
 from infctl import __version__
 from infctl.client.hosts import api, etcd_member, installation, preflight, units
+from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.state import FOLDER, HostState
 from infctl.config.replace_file import replace_file
-from infctl.domain.errors import Conflict, InfctlError, NodeUnreachable
+from infctl.domain.errors import Conflict, InfctlError, NodeUnreachable, StoreError, StoreUnavailable
+from infctl.ports.store import Compare, Put
+
+_ETCD_TURN_SECONDS = 900.0  # longer than the wait for a turn, a download, a restart and going back
 
 
 async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_run: bool, force: bool) -> None:
@@ -35,7 +39,27 @@ async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_r
         await units.check_config(units.GATEWAY, FOLDER / "gateway.yaml", python)
     await _replace_services(state, services, python, on_progress, force=force)
     installation.link_command(python)
+    if state.is_control:
+        await _upgrade_etcd(state, on_progress)
     on_progress(f"node/{state.name} runs infctl {__version__}")
+
+
+async def _upgrade_etcd(state: HostState, on_progress: Callable[[str], None]) -> None:
+    """Hosts take turns, because two that restart their members at once would cost the quorum."""
+    async with contextlib.aclosing(Registry(state.cluster.name, [state.address, *state.other_controls])) as registry:
+        key = registry.keys.etcd_upgrade
+        lease = (await registry.store.grant(_ETCD_TURN_SECONDS)).id
+
+        async def take_turn() -> None:
+            if not (await registry.store.txn([Compare.absent(key)], [Put(key, b"{}", lease)])).succeeded:
+                raise StoreUnavailable("another host is upgrading its member")
+
+        try:
+            await etcd_member.retry("upgrade etcd", take_turn, "the other services are upgraded; run the command again")
+            await etcd_member.upgrade(state, on_progress)
+        finally:
+            with contextlib.suppress(StoreError):
+                await registry.store.revoke(lease)
 
 
 async def _check_controls(state: HostState) -> None:

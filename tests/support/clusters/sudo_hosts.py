@@ -39,6 +39,7 @@ class SudoHosts(JoinedHosts):
             name, "rm -r /etc/systemd/system/infctl-.service.d; systemctl daemon-reload"
         )  # it leads to the checkout
         self.run(name, f"useradd --create-home amy; chmod 700 /home/amy; echo 127.0.1.1 {name} >>/etc/hosts")
+        self.machines[name].write("/etc/sudoers.d/mirror", "Defaults env_keep += INFCTL_ETCD_MIRROR\n", 0o440)
         self.machines[name].write("/etc/sudoers.d/amy", "amy ALL=(ALL) NOPASSWD: ALL\n", 0o440)
 
     def pipx_install(self, name, environment):
@@ -55,6 +56,7 @@ class SudoHosts(JoinedHosts):
         """Return all its output."""
         user = ["setpriv", "--reuid=amy", "--regid=amy", "--init-groups", "env", "-i", "--chdir=/home/amy"]
         variables = ["HOME=/home/amy", "USER=amy", "PATH=/home/amy/.local/bin:/usr/local/bin:/usr/bin:/bin"]
+        variables.append("INFCTL_ETCD_MIRROR=off")
         argv = self.machines[name].command(*user, *variables, "bash", "-ec", f"umask 077\n{script}")
         done = subprocess.run(argv, input="", capture_output=True, text=True, timeout=600)
         assert code in (None, done.returncode), f"on {name}: {script}\n{done.stdout}{done.stderr}"

@@ -22,7 +22,7 @@ class FakeRegistry:
     def alive(self, name: str) -> object | None:
         return self if name == "noded" else None
 
-    def spawn(self, name: str, argv: list[str], log: Path, cwd: Path | None) -> None:
+    def spawn(self, name: str, argv: list[str], log: Path, cwd: Path | None, descriptors: list[int]) -> None:
         self.spawned.append(argv)
 
 
