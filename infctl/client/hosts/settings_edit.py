@@ -16,6 +16,7 @@ from infctl.config.daemons.node import NodeConfig
 from infctl.config.validation.check import Part, nearest
 from infctl.config.validation.yaml_source import parse
 from infctl.domain.errors import UsageError
+from infctl.ports.request_store import RequestStoreAddress
 from infctl.store.records.settings import GATEWAY, NODE, Settings
 
 SCHEMAS: dict[str, type[Part]] = {GATEWAY: GatewayConfig, NODE: NodeConfig}
@@ -78,6 +79,11 @@ def _list_types(kind: Any) -> dict[str, Any]:
 def parse_value(key: str, text: str) -> Any:
     """Read a daemon's value as its key needs it. The hosts validate it. Raises UsageError or ConfigError."""
     kind = find_type(key)
+    if key == "gateway.requestStore.url":  # now, because a password in it must not be stored
+        try:
+            RequestStoreAddress.parse(text)
+        except ValueError as error:
+            raise UsageError(f"{key}: {error}") from None
     if kind is str or get_origin(kind) is Literal:
         return text
     if get_origin(kind) is list and not text.startswith("["):
