@@ -61,6 +61,9 @@ class Gateway(Components):
     def set_log_level(self, level: str) -> None:
         logging.set_level(level)
 
+    def set_start_problem(self, problem: str) -> None:
+        self.status.start_problem = problem
+
     def set_crowded(self, crowded: bool) -> None:
         self._client_port.is_crowded = crowded
 

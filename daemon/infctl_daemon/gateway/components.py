@@ -485,7 +485,7 @@ class Components:
             breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
             clients=auth.limiter, load=self.load, aborts=aborts, usage=usage,
             etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,
-            demand=demand,
+            demand=demand, tls=auth.tls if settings.worker <= 1 else None,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)

@@ -34,6 +34,7 @@ from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
 
 SERVING = "routing table loaded"
 SUCCESSOR_WAIT = 900.0  # seconds that a restarted gateway keeps serving while no new process starts
+START_CHECK_SECONDS = 5.0  # about the time between saving a file and running infctl doctor
 log = structlog.get_logger()
 
 
@@ -63,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _check_config(args: Sequence[str]) -> int:
-    from infctl_daemon.gateway.check_config import DEFAULT_FILE, check, print_schema
+    from infctl_daemon.gateway.check_config import DEFAULT_FILE, check_for_service, print_schema
     from infctl_daemon.runtime.settings import report
 
     parser = argparse.ArgumentParser(
@@ -78,7 +79,7 @@ def _check_config(args: Sequence[str]) -> int:
         return print_schema()
     arguments.config = arguments.file or arguments.config or DEFAULT_FILE
     try:
-        return report(check(arguments, arguments.config))
+        return report(check_for_service(arguments, arguments.config))
     except InfctlError as error:
         return print_error(error)
 
@@ -106,7 +107,11 @@ async def _run(
     async def run(gateway: Gateway | Supervisor) -> None:
         feed_watchdog(notify, alarm=parent is not None)
         reloading = _follow_sighup(arguments, gateway, notify)
-        await run_service(gateway, _serve(gateway, notify, restarting, kept), reloading, asyncio.Event(), notify)
+        checking = asyncio.create_task(_check_next_start(arguments, gateway))
+        try:
+            await run_service(gateway, _serve(gateway, notify, restarting, kept), reloading, asyncio.Event(), notify)
+        finally:
+            checking.cancel()
 
     if settings.workers > 1:
         await run(Supervisor(settings))
@@ -156,6 +161,15 @@ async def _notify_ready(has_table: asyncio.Event, notify: Notifier) -> None:
     notify.ready("waiting for etcd" if not has_table.is_set() else SERVING)
     await has_table.wait()
     notify.status(SERVING)
+
+
+async def _check_next_start(arguments: argparse.Namespace, gateway: Gateway | Supervisor) -> None:
+    """Keep trying the files that a start needs. Only this process has the service's user and sandbox."""
+    from infctl_daemon.gateway.check_config import find_start_problem
+
+    while True:
+        await asyncio.sleep(START_CHECK_SECONDS)
+        gateway.set_start_problem(await asyncio.to_thread(find_start_problem, arguments))
 
 
 def _follow_sighup(

@@ -6,6 +6,7 @@ validated separately. A removed CA stays trusted until a restart.
 
 from __future__ import annotations
 
+import re
 import ssl
 
 from infctl.config.security.tls_files import check_files
@@ -14,13 +15,19 @@ from infctl.ports.tls import TlsFiles
 from infctl_daemon.runtime.file_stamp import file_stamp
 from infctl_daemon.runtime.log import Logger
 
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+
 
 class ReloadingTls:
-    """`context` is updated in place, so its users get renewed files from their next connection on."""
+    """`context` is updated in place, so its users get renewed files from their next connection on.
+
+    `certificate` is the one in use, as PEM and without its chain.
+    """
 
     def __init__(self, context: ssl.SSLContext, files: TlsFiles, log: Logger, what: str) -> None:
         """`what` names the connection in messages. Raises ConfigError."""
         self.context = context
+        self.certificate = ""
         self._files = files
         self._log = log
         self._what = what
@@ -35,6 +42,8 @@ class ReloadingTls:
         files = self._files
         if files.cert is not None:
             self.context.load_cert_chain(files.cert, files.key)
+            first = _CERTIFICATE.search(files.cert.read_text("ascii", "replace"))  # the file may hold the key too
+            self.certificate = first[0] if first else ""
         if files.ca is not None:
             self.context.load_verify_locations(files.ca)
 

@@ -73,6 +73,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     gateway: str
     incarnation: str
     url: str
+    certificate: str = ""  # what it serves at `url`, as PEM; of several workers, only the first fills it
     peer: str = ""
     loopback: str = ""  # identifies its loopback interface, in case `peer` is on it
     version: str = ""
@@ -81,6 +82,8 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     open_requests: int = 0  # HTTP requests, also those that are still being uploaded or prepared
     open_migrations: int = 0  # `migrate` intents that it is working on
     drained: bool | None = None  # None: its release cannot be drained
+    reads_drain_grace: bool = False  # it follows a drain's `grace_s`
+    start_problem: str = ""  # why it could not start again
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     worker_of: str = ""  # the gateway, if this is the record of one of its several workers
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)  # `queued`, and streams that wait for a slot

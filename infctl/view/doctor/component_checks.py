@@ -57,6 +57,9 @@ def check_gateways(snapshot: Snapshot) -> Iterator[Check]:
 
 def _check_gateway(gateway: GatewayRecord, groups: dict[str, str]) -> Iterator[Check]:
     """`groups` has the address of each published launch."""
+    if gateway.start_problem and not gateway.replaced_by:
+        hint = "run sudo infctl-gateway check-config on its host, and fix that before a restart or reboot"
+        yield Check("gateways", "bad", f"could not start again: {gateway.start_problem}", hint)
     if trouble := gateway.stats.get("own_trouble"):
         cause, _, hint = str(trouble).partition("; ")
         yield Check("gateways", "warn", cause, hint)

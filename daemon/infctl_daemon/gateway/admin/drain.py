@@ -2,12 +2,15 @@
 
 A drained gateway fails `/ready` and closes each connection after its response, but serves whatever arrives. Invariant:
 a drain never ends a stream. It stays in effect after its deadline, until an undrain or a start without a predecessor.
+A node's drain has a `grace_s`. If requests still arrive after it, no load balancer steers their clients, so that drain
+waits only for the streams that began before it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -64,7 +67,9 @@ class GatewayDrain(StreamObserver):
         self._pending: dict[str, _PendingIntent] = {}  # in the order in which they were written
         self._wake = asyncio.Event()
         self._busy_at = 0.0
-        self._admitted_by_siblings = 0
+        self._admitted = 0  # by all of our processes
+        self._admitted_at_ms = 0.0
+        self._oldest_stream_ms = math.inf
 
     def closed(self, stream: Stream) -> None:
         self._busy_at = self._context.now()
@@ -130,12 +135,22 @@ class GatewayDrain(StreamObserver):
         for pending in drains:
             if self._context.now() - self._busy_at >= QUIET_SECONDS:
                 await self._write_status(pending, State.DONE, "drained", "")
+            elif self._is_bypassed(pending):
+                await self._write_status(pending, State.DONE, "drained", "clients keep sending to it")
             elif now_ms() < _deadline_ms(pending):
                 await self._write_status(pending, State.RUNNING, "", progress)
             elif in_flight:
                 await self._write_status(pending, State.FAILED, "timeout", progress)
             else:
                 await self._write_status(pending, State.DONE, "drained", "")
+
+    def _is_bypassed(self, pending: _PendingIntent) -> bool:
+        """Return whether requests have arrived after the drain's grace, and all streams from before it have ended."""
+        grace = pending.intent.parameters.get("grace_s")
+        if pending.status is None or not isinstance(grace, int | float):
+            return False
+        began_ms = pending.status.began_ms
+        return self._admitted_at_ms > began_ms + 1000.0 * grace and self._oldest_stream_ms > began_ms
 
     async def _find_expiry_reason(self, pending: _PendingIntent) -> str:
         """Return why an intent that is not in effect must not be executed any more, or "". Raises StoreError."""
@@ -150,16 +165,20 @@ class GatewayDrain(StreamObserver):
     async def _count_requests(self) -> int:
         """Count our requests, those of our other workers, and of the processes that we replaced. Raises StoreError."""
         count = max(len(self._registry.streams) + self._queued(), self._context.open_requests)
-        admitted = 0
+        admitted = self._context.counters.get("admitted", 0)
+        starts = [stream.started_ms for stream in self._registry.streams.values()]
         for kv in (await self._store.range(self._context.keys.gateways)).kvs:
             with contextlib.suppress(BadRecord):
                 record = decode(GatewayRecord, kv.value)
                 if self._name in (record.replaced_by, record.worker_of) and record.gateway != self._context.name:
                     count += record.requests_in_flight
                     admitted += record.stats.get("counters", {}).get("admitted", 0)
-        if admitted > self._admitted_by_siblings:  # short requests fall between two of their records
+                    starts += [load.oldest_at_ms for load in record.launches.values() if load.streams]
+        if admitted > self._admitted:  # short requests fall between two records
             self._busy_at = self._context.now()
-        self._admitted_by_siblings = admitted
+            self._admitted_at_ms = now_ms()
+        self._admitted = admitted
+        self._oldest_stream_ms = min(starts, default=math.inf)
         return count
 
     async def _write_status(self, pending: _PendingIntent, state: State, outcome: str, message: str) -> None:

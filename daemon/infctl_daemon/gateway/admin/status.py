@@ -31,6 +31,7 @@ from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
 from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+from infctl_daemon.runtime.server_tls import ServerTls
 
 PUBLISH_SECONDS = 2.0
 MIN_PUBLISH_SECONDS = 0.1  # the shortest interval
@@ -38,7 +39,7 @@ MIN_PUBLISH_SECONDS = 0.1  # the shortest interval
 
 @dataclass(eq=False)
 class GatewayStatus:
-    """`clients` limits the client port; `lease` is the gateway's own."""
+    """`clients` limits the client port; `lease` is the gateway's own. `tls` has the certificate to publish."""
 
     context: GatewayContext
     table: RoutingWatcher
@@ -57,6 +58,8 @@ class GatewayStatus:
     demand: ModelDemand
     etcd_writer: JournalWriter
     journal_lease: RotatingLease
+    tls: ServerTls | None = None
+    start_problem: str = ""
     _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
     _started_at: str = ""
 
@@ -109,10 +112,13 @@ class GatewayStatus:
         """Queue a write of the etcd record."""
         context = self.context
         table = self.table
+        if self.tls:
+            self.tls.refresh()  # or a renewal would show only after the next connection
         record = GatewayRecord(
             gateway=context.name,
             incarnation=self._incarnation,
             url=context.url,
+            certificate=self.tls.certificate if self.tls else "",
             peer=context.peer,
             loopback=context.loopback,
             version=__version__,
@@ -130,6 +136,8 @@ class GatewayStatus:
             sends_probes=not context.drained and not context.replaced_by,
             reads_split_records=True,
             drained=context.drained,
+            reads_drain_grace=True,
+            start_problem=self.start_problem,
             replaced_by=context.replaced_by,
             worker_of=context.worker_of,
             launches=self.load.loads(),

@@ -55,6 +55,11 @@ class SetDrained:
 
 
 @dataclass(frozen=True)
+class SetStartProblem:
+    problem: str
+
+
+@dataclass(frozen=True)
 class SetCrowded:
     """A crowded worker closes each connection after its response, so that pooled connections spread again."""
 
@@ -84,7 +89,9 @@ class Report:
     has_table: bool = False
 
 
-Message = Start | Configure | Open | SetDrained | SetCrowded | Release | StopNow | Report | InfctlError
+Message = (
+    Start | Configure | Open | SetDrained | SetStartProblem | SetCrowded | Release | StopNow | Report | InfctlError
+)
 
 
 def make_pair() -> tuple[socket.socket, socket.socket]:

@@ -216,6 +216,11 @@ class Supervisor:
         logging.set_level(level)
         self._configure(self.settings)
 
+    def set_start_problem(self, problem: str) -> None:
+        for worker in self._workers.values():
+            if worker.report.stage is Stage.OPEN:
+                worker.send(messages.SetStartProblem(problem))
+
     def _configure(self, settings: GatewaySettings) -> None:
         self.settings = settings
         for worker in self._workers.values():

@@ -67,6 +67,8 @@ class Worker:
                 self._report(Stage.OPEN)
             case messages.SetDrained(drained):
                 gateway.set_drained(drained)
+            case messages.SetStartProblem(problem):
+                gateway.set_start_problem(problem)
             case messages.SetCrowded(crowded):
                 gateway.set_crowded(crowded)
             case messages.Release(successor, name, admin):
