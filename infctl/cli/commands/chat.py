@@ -13,7 +13,7 @@ from infctl.cli import io
 from infctl.cli.options import ClusterFlags
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
-from infctl.client.query.chat import find_model, trust_cluster
+from infctl.client.query.chat import find_model
 from infctl.domain.errors import InfctlError
 from infctl.sdk import Client, GatewayError, Unauthorized
 
@@ -42,17 +42,14 @@ def chat(
         int | None, typer.Option("--max-tokens", metavar="N", min=1, help="Longest answer, in tokens.")
     ] = None,
 ) -> None:
-    cluster_target = cluster_flags.resolve()
-    model, urls = run_async(find_model(cluster_target, model))
+    model, urls, tls = run_async(find_model(cluster_flags.resolve(), model))
     messages = [{"role": "system", "content": system}] if system else []
     limit = {"max_tokens": max_tokens} if max_tokens else {}
     if interactive := io.is_tty(sys.stdin):
         with contextlib.suppress(ImportError):
             import readline  # noqa: F401  gives input() line editing
         io.err(f"chatting with {io.printable(model)}; Ctrl-D ends the chat")
-    with Client(
-        urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4, tls=trust_cluster(cluster_target)
-    ) as client:
+    with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4, tls=tls) as client:
         while (line := _read_line(interactive)) is not None:
             if not line.strip():
                 continue

@@ -14,7 +14,9 @@ from typing import Any
 
 import msgspec
 
+from infctl.client.api.gateway_tls import trust_gateways
 from infctl.client.connect import ClusterTarget
+from infctl.config.host_address import dialable
 from infctl.domain.errors import ConfigError, Conflict, InfctlError, NotFound, UsageError
 from infctl.domain.request.replay import FinishHere, Sampling, plan_replay, required
 from infctl.ports.store import Store
@@ -214,9 +216,9 @@ async def _generate(
     if not gateways:
         raise NotFound("no gateway is running", hint="infctl get gateways")
     token_ids: list[int] = []
-    ca = str(cluster_target.tls.ca) if cluster_target.tls and cluster_target.tls.ca else True
+    tls = trust_gateways(cluster_target, gateways)
     headers = {"x-infctl-group": group, "x-infctl-priority": "batch"}
-    async with AsyncClient([gateway.url for gateway in gateways], api_key=api_key, tls=ca) as client:
+    async with AsyncClient([dialable(gateway.url) for gateway in gateways], api_key=api_key, tls=tls) as client:
         async with client.generate(**body, headers=headers) as stream:
             async for chunk in stream:
                 token_ids += chunk.token_ids

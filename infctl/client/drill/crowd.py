@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-import ssl
 import sys
 import time
 from collections import Counter
@@ -20,6 +19,7 @@ from typing import Any
 
 import httpx
 
+from infctl.client.api.gateway_tls import make_context
 from infctl.client.drill.load_client import LoadClient, LoadOptions
 from infctl.domain.drill.verdict import RequestResult, Sender
 
@@ -59,9 +59,7 @@ class LoadGenerator:
     async def run(self) -> None:
         limits = httpx.Limits(max_connections=None)
         timeout = httpx.Timeout(None, connect=3.0)
-        trust = ssl.create_default_context()
-        if self._options.ca:
-            trust.load_verify_locations(self._options.ca)
+        trust = make_context(self._options.ca, self._options.certificates)
         self._open_http = partial(httpx.AsyncClient, timeout=timeout, limits=limits, verify=trust, trust_env=False)
         async with self._open_http() as self._http:
             commands = asyncio.create_task(self._run_commands())

@@ -46,6 +46,7 @@ class LoadOptions:
     exact: bool = True
     headers: dict[str, str] = field(default_factory=dict)
     ca: str = ""
+    certificates: dict[str, str] = field(default_factory=dict)  # those of the gateways, by URL
     other_key: str = ""  # the API key of a second tenant, if the gateways know one
     conversation_percent: int = 0
     context_tokens: int = 0

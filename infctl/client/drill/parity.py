@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ssl
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -16,11 +15,13 @@ from itertools import pairwise
 
 import httpx
 
+from infctl.client.api.gateway_tls import list_certificates, make_context
 from infctl.client.drill.chat_server import ChatServer, Progress, RequestFailed
 from infctl.client.drill.doctor_watch import DoctorWatch
 from infctl.client.drill.target import DrillTarget
 from infctl.client.ops.stream_batch import BatchRequest, carry_out
 from infctl.client.state.read import read_prefixes
+from infctl.config.host_address import dialable
 from infctl.domain.drill.model import Drill
 from infctl.domain.drill.outcome import Outcome
 from infctl.domain.drill.parity import CHATS, MIGRATION, Answer, Chat, compare, divergence, reason_to_skip
@@ -64,20 +65,11 @@ class ParityRun:
         epoch = time.time()
         stopped = ""
         interrupted = False
-        trust = ssl.create_default_context()
-        if self._target.ca:
-            trust.load_verify_locations(self._target.ca)
-        http = httpx.AsyncClient(
-            timeout=httpx.Timeout(None, connect=CONNECT_SECONDS),
-            limits=httpx.Limits(max_keepalive_connections=0),  # an engine may close an idle one as it is reused
-            verify=trust,
-            trust_env=False,
-        )
         try:
-            async with http, asyncio.timeout(self._drill.limits.seconds):
+            async with contextlib.AsyncExitStack() as clients, asyncio.timeout(self._drill.limits.seconds):
                 doctor = DoctorWatch(self._target)
                 await doctor.start()
-                await self._check_all(http)
+                await self._check_all(clients)
                 self._checks.append(check_findings(await doctor.wait_until_clean()))
         except TimeoutError:
             stopped = f"the drill took more than {self._drill.limits.seconds:g} s"
@@ -95,15 +87,26 @@ class ParityRun:
             interrupted=interrupted,
         )
 
-    async def _check_all(self, http: httpx.AsyncClient) -> None:
+    def _make_client(self, gateways: Iterable[GatewayRecord] = ()) -> httpx.AsyncClient:
+        return httpx.AsyncClient(
+            timeout=httpx.Timeout(None, connect=CONNECT_SECONDS),
+            limits=httpx.Limits(max_keepalive_connections=0),  # an engine may close an idle one as it is reused
+            verify=make_context(self._target.ca, list_certificates(gateways)),
+            trust_env=False,
+        )
+
+    async def _check_all(self, clients: contextlib.AsyncExitStack) -> None:
         snapshot = await read_prefixes(self._target.store, self._target.keys, ("endpoints", "gateways"))
         ready = [endpoint for _, endpoint in sorted(snapshot.endpoints.items()) if self._can_answer(endpoint)]
         if not ready:
             raise Conflict("no group of the pool is ready", reason="DrillRefused", hint="infctl get groups")
         endpoint = ready[0]
-        gateway = await self._reach_gateway(http, snapshot.gateways.values(), endpoint)
+        # two clients, because an engine may have a gateway's address, but never its certificate
+        to_gateway = await clients.enter_async_context(self._make_client(snapshot.gateways.values()))
+        to_engine = await clients.enter_async_context(self._make_client())
+        gateway = await self._reach_gateway(to_gateway, snapshot.gateways.values(), endpoint)
         try:
-            reference = await self._reach_engine(http, endpoint)
+            reference = await self._reach_engine(to_engine, endpoint)
             self._checks.append(Check(ENGINE_CHECK, True, f"{gateway.name} against {reference.name}"))
         except RequestFailed as error:
             reference = gateway
@@ -134,7 +137,7 @@ class ParityRun:
         for record in sorted(records, key=lambda record: record.gateway):
             name = f"gateway/{record.gateway}"
             gateway = ChatServer(
-                name=name, url=record.url, http=http, headers=headers, fields={"model": endpoint.model}
+                name=name, url=dialable(record.url), http=http, headers=headers, fields={"model": endpoint.model}
             )
             try:
                 await gateway.chat(ONE_TOKEN, Progress(), stream=True)

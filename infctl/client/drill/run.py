@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from infctl.client.api.gateway_tls import list_certificates
 from infctl.client.drill.child_process import ChildProcess, run_child
 from infctl.client.drill.doctor_watch import DoctorWatch
 from infctl.client.drill.endpoints import EndpointWatcher
@@ -24,6 +25,7 @@ from infctl.client.local.observer import Observer
 from infctl.client.local.plan import DRILL_KEY
 from infctl.client.query.slo import read_slo
 from infctl.client.state.read import read_prefixes
+from infctl.config.host_address import dialable
 from infctl.domain.drill.abort import DrillState, EndedLaunch, stop
 from infctl.domain.drill.model import Drill, Part
 from infctl.domain.drill.outcome import Mark, Outcome
@@ -154,13 +156,14 @@ class DrillRun:
         snapshot = await read_prefixes(target.store, target.keys, ("gateways", "endpoints"))
         names = target.cluster.gateways.values() if target.cluster else sorted(snapshot.gateways)
         load_options: dict[str, Any] = {
-            "gateways": [snapshot.gateways[name].url for name in names if name in snapshot.gateways],
+            "gateways": [dialable(snapshot.gateways[name].url) for name in names if name in snapshot.gateways],
             "model": target.model,
             "tokens": traffic.tokens,
             "began": self._began,
             "exact": self._drill.promise.exact,
             "headers": dict(target.headers),
             "ca": target.ca,
+            "certificates": list_certificates(snapshot.gateways.values()),
             "other_key": DRILL_KEY if target.cluster and target.cluster.layout.drill_keys.exists() else "",
             "resume": any(fault.part is Part.GATEWAY for fault in self._faults),
             "prompt_words": traffic.prompt_words,

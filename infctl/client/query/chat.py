@@ -6,15 +6,19 @@ import ssl
 
 import httpx
 
+from infctl.client.api.gateway_tls import trust_gateways
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.state.read import read_prefixes
 from infctl.config.host_address import dialable
-from infctl.domain.errors import NotFound, UsageError
+from infctl.domain.errors import NotFound, StoreError, UsageError
 from infctl.store.pool_revisions import pool_for_revision
 
 
-async def find_model(cluster_target: ClusterTarget, name: str) -> tuple[str, list[str]]:
-    """Return the model that `name` stands for, by default the only one, and the gateways' URLs. Raises InfctlError."""
+async def find_model(cluster_target: ClusterTarget, name: str) -> tuple[str, list[str], ssl.SSLContext]:
+    """Return the model that `name` stands for, by default the only one, the gateways' URLs and what verifies them.
+
+    Raises InfctlError.
+    """
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("pools", "gateways"))
     pools = dict(snapshot.pools)
@@ -32,21 +36,17 @@ async def find_model(cluster_target: ClusterTarget, name: str) -> tuple[str, lis
         raise NotFound(f"no pool serves {name or 'a model'}", hint=hint)
     if not snapshot.gateways:
         raise NotFound("no gateway is running", hint="infctl doctor")
-    return name, [dialable(gateway.url) for gateway in snapshot.gateways.values()]
-
-
-def trust_cluster(cluster_target: ClusterTarget) -> ssl.SSLContext:
-    """A gateway's certificate may come from the cluster's CA or from a public one."""
-    context = httpx.create_ssl_context()
-    if cluster_target.tls and cluster_target.tls.ca:
-        context.load_verify_locations(cluster_target.tls.ca)
-    return context
+    gateways = sorted(snapshot.gateways.values(), key=lambda gateway: bool(gateway.drained or gateway.replaced_by))
+    urls = list(dict.fromkeys(dialable(gateway.url) for gateway in gateways))
+    return name, urls, trust_gateways(cluster_target, gateways)
 
 
 async def asks_for_key(cluster_target: ClusterTarget, url: str) -> bool:
     """Check whether a gateway needs an API key. In doubt it does."""
     try:
-        async with httpx.AsyncClient(verify=trust_cluster(cluster_target), trust_env=False) as http:
+        async with open_cluster(cluster_target) as (store, keys):
+            gateways = (await read_prefixes(store, keys, ("gateways",))).gateways.values()
+        async with httpx.AsyncClient(verify=trust_gateways(cluster_target, gateways), trust_env=False) as http:
             return not (await http.get(f"{dialable(url)}/v1/models")).is_success
-    except httpx.HTTPError:
+    except (httpx.HTTPError, StoreError):
         return True
