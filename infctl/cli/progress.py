@@ -155,7 +155,7 @@ async def watch_intent(
     if not omit_notice:
         io.err(f"Ctrl-C stops watching; the {verb} continues.")
     try:
-        statuses = await _follow_until_closed(store, keys, written, deadline)
+        statuses = await follow_until_closed(store, keys, written, deadline)
     except asyncio.CancelledError:
         undo = f"   Undo: {undo_command}" if undo_command else ""
         next_step = (
@@ -166,7 +166,7 @@ async def watch_intent(
     _print_outcome(target, verb, combine_statuses(statuses))
 
 
-async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent, deadline: float) -> list[IntentStatus]:
+async def follow_until_closed(store: Store, keys: Keys, written: WrittenIntent, deadline: float) -> list[IntentStatus]:
     """Print progress until the intent finishes, then return each executor's final status."""
     began = time.monotonic()
     latest_statuses: dict[str, IntentStatus] = {}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Awaitable
 from typing import Annotated, Any
 
@@ -9,16 +11,19 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.host_drain import show_host_gateway, show_quorum, warn_left_alone, watch_host_gateway
 from infctl.cli.multi_target import confirmation_word, run_concurrently, run_each, select_targets, targets_of
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, Labels, Reason, Yes
 from infctl.cli.progress import parse_duration, show_gateway_plan, show_plan, watch_intent
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
+from infctl.client.diagnose.quorum import forecast_quorum
 from infctl.client.ops.drain_plan import make_plan
 from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
+from infctl.client.ops.host_gateway import drain_host_gateway, gateway_of, plan_host_gateway
 from infctl.client.ops.intents import WrittenIntent, find_open, write_intent
-from infctl.domain.errors import InfctlError
+from infctl.domain.errors import InfctlError, NotFound
 from infctl.domain.model import Limits
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
@@ -29,10 +34,12 @@ HELP = """Let a group, or every group with ranks on a node, finish its streams, 
 Gateways stop sending it new requests. By default, streams still running after two minutes migrate to another group in
 the pool if they can, and SIGTERM comes 30 seconds before the deadline; a short deadline shortens both. Streams that can
 neither finish nor migrate fail with an explicit error. The deadline includes waits for the pool's minReady and
-disruption budget. Draining a node also cordons it.
+disruption budget. Draining a node also cordons it, and drains the gateway of the same name if another gateway can
+serve. It warns if stopping the host would stop a member of etcd.
 
 A drained gateway is not stopped and cuts nothing: it fails /ready, so that load balancers move on, and serves whatever
-still arrives. The command ends when it is idle, or with exit code 4 at the deadline.
+still arrives. The command ends when it is idle, or with exit code 4 at the deadline. A node's gateway that does not
+become idle only causes a warning.
 
 \b
 Examples:
@@ -84,17 +91,44 @@ def drain(
 async def _monitor(targets: list[str], labels: str, cluster_flags: ClusterFlags) -> None:
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         targets = await select_targets(store, keys, targets, labels)
-        await _watch(store, keys, [await find_open(store, keys, IntentKind.DRAIN, target) for target in targets])
+        drains: list[WrittenIntent] = []
+        host_drains: dict[str, WrittenIntent] = {}
+        for target in targets:
+            if target.startswith("node/") and gateway_of(target) not in targets:
+                with contextlib.suppress(NotFound):
+                    host_drains[target] = await find_open(store, keys, IntentKind.DRAIN, gateway_of(target))
+            try:
+                drains.append(await find_open(store, keys, IntentKind.DRAIN, target))
+            except NotFound:
+                if target not in host_drains:
+                    raise
+        await _watch(store, keys, drains, host_drains)
 
 
-async def _watch(store: Store, keys: Keys, drains: list[WrittenIntent]) -> None:
+async def _watch(store: Store, keys: Keys, drains: list[WrittenIntent], host_drains: dict[str, WrittenIntent]) -> None:
+    """`host_drains` are those of the nodes' gateways, by node."""
+
     def watch_drain(index: int, written: WrittenIntent) -> Awaitable[None]:
         deadline = float(written.intent.parameters.get("deadline_s", 0.0))
         return watch_intent(
             store, keys, written, deadline, "drain", f"infctl undrain {written.intent.target}", omit_notice=index > 0
         )
 
-    await run_concurrently({written.intent.target: watch_drain(index, written) for index, written in enumerate(drains)})
+    gateways = asyncio.gather(*(watch_host_gateway(store, keys, written) for written in host_drains.values()))
+    try:
+        await run_concurrently(
+            {written.intent.target: watch_drain(index, written) for index, written in enumerate(drains)}
+        )
+    except InfctlError:
+        await gateways  # a reboot may still follow, as after exit code 7
+        for node in host_drains:
+            io.err(f"{gateway_of(node)} stays drained until you run infctl undrain {node}")
+        raise
+    except BaseException:
+        gateways.cancel()
+        await asyncio.gather(gateways, return_exceptions=True)
+        raise
+    await gateways
 
 
 async def _drain(
@@ -119,17 +153,26 @@ async def _drain(
             target: await make_plan(store, keys, target, deadline, below_min=below_min, beside=groups_and_nodes)
             for target in groups_and_nodes
         }
+        nodes = [target for target in targets if target.startswith("node/")]
+        host_gateways = {
+            node: gateway for node in nodes if (gateway := await plan_host_gateway(store, keys, node, targets))
+        }
+        quorum = await forecast_quorum(store, keys, cluster_target, [node.removeprefix("node/") for node in nodes])
         gateway_deadline = deadline or Limits().drain_deadline
         for target, counts in gateways.items():
             show_gateway_plan(target, gateway_deadline, *counts)
         for plan in plans.values():
             show_plan(plan, "drain")
+        for gateway in host_gateways.values():
+            show_host_gateway(gateway, gateway_deadline)
+        show_quorum(quorum)
         if dry_run:
             return
         reason = confirm_change(
             f"Drain {', '.join(targets)}?", Risk.MEDIUM, confirmation_word(targets), confirm_flags, cluster_target
         )
         drains: list[WrittenIntent] = []
+        host_drains: dict[str, WrittenIntent] = {}
 
         async def request_drain(target: str) -> None:
             if target in gateways:
@@ -142,6 +185,12 @@ async def _drain(
             drains.append(written)
             if not wait:
                 io.out(f"{target} drain requested (intent {drains[-1].intent.intent})")
+            if target in host_gateways and not host_gateways[target].left_alone:
+                match await drain_host_gateway(store, keys, target, targets, reason, gateway_deadline):
+                    case str(why):
+                        warn_left_alone(gateway_of(target), why)
+                    case host_drain:
+                        host_drains[target] = host_drain
 
         try:
             await run_each(targets, request_drain)
@@ -151,4 +200,4 @@ async def _drain(
                     io.err(f"the drain continues: infctl drain {written.intent.target} --monitor")
             raise
         if wait:
-            await _watch(store, keys, drains)
+            await _watch(store, keys, drains, host_drains)

@@ -8,17 +8,19 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.host_drain import watch_host_gateway
 from infctl.cli.options import ClusterFlags, Reason, Yes
 from infctl.cli.progress import parse_target, warn_unresponsive, watch_intent
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.ops.gateway_drain import is_gateway, write_gateway_intent
+from infctl.client.ops.host_gateway import undrain_host_gateway
 from infctl.client.ops.intents import find_unresponsive, write_intent
 from infctl.domain.model import Limits
 from infctl.domain.operations.intents import IntentKind
 
-HELP = """Cancel a drain, or restart what was drained. Undraining a node also uncordons it.
+HELP = """Cancel a drain, or restart what was drained. Undraining a node also uncordons it and undrains its gateway.
 
 If the engine has not received SIGTERM yet, it simply gets new requests again. Otherwise the group is restarted. A
 gateway passes /ready again.
@@ -54,6 +56,13 @@ async def _undrain(target: str, confirm_flags: ConfirmFlags, wait: bool, cluster
         else:
             written = await write_intent(store, keys, IntentKind.UNDRAIN, target, reason=reason, parameters={})
             warn_unresponsive(await find_unresponsive(store, keys, written.executors), written.executors)
+        if target.startswith("node/"):
+            gateway = await undrain_host_gateway(store, keys, target, reason)
+            if isinstance(gateway, str):
+                if gateway:
+                    io.err(f"warning: {gateway}")
+            elif wait:
+                await watch_host_gateway(store, keys, gateway)
         if not wait:
             io.out(f"{target} undrain requested (intent {written.intent.intent})")
             return

@@ -17,7 +17,7 @@ from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
-from infctl.view.state.drains import gateway_phase, gateway_requests
+from infctl.view.state.drains import gateway_phase, gateway_requests, open_intents
 from infctl.view.state.snapshot import Snapshot
 
 REGISTER_POLLS = 20
@@ -33,33 +33,50 @@ async def plan_gateway_drain(store: Store, keys: Keys, target: str, beside: list
 
     Raises NotFound, Conflict or StoreError.
     """
-    snapshot = await _read_drainable(store, keys, target)
+    snapshot = await read_drainable(store, keys, target)
+    intents = await read_prefixes(store, keys, ("intents",))
     others = [
         name
         for name in group_workers(snapshot.gateways)
-        if f"gateway/{name}" not in beside and gateway_phase(snapshot, name) == "Ready"
+        if f"gateway/{name}" not in beside
+        and gateway_phase(snapshot, name) == "Ready"
+        and not _is_about_to_drain(intents, f"gateway/{name}")
     ]
     return gateway_requests(snapshot.gateways.values(), target.partition("/")[2]), len(others)
+
+
+def _is_about_to_drain(snapshot: Snapshot, target: str) -> bool:
+    """A gateway's record shows a drain only a moment after it was requested."""
+    kinds = [intent.kind for intent, _ in open_intents(snapshot, target)]
+    return kinds[-1:] == [IntentKind.DRAIN]
 
 
 async def write_gateway_intent(
     store: Store, keys: Keys, kind: IntentKind, target: str, reason: str, deadline: float = 0.0
 ) -> WrittenIntent:
     """Raises NotFound, Conflict or StoreError."""
-    await _read_drainable(store, keys, target)
+    await read_drainable(store, keys, target)
+    return await put_gateway_intent(store, keys, kind, target, reason, {"deadline_s": deadline} if deadline else {})
+
+
+async def put_gateway_intent(
+    store: Store, keys: Keys, kind: IntentKind, target: str, reason: str, parameters: dict[str, float]
+) -> WrittenIntent:
+    """Write the intent even if the gateway is not running. Raises StoreError."""
     name = target.partition("/")[2]
     intent = Intent(
         intent=intent_id(), kind=str(kind), target=target, actor=actor(), reason=reason, at=now_text(),
-        executors=[name], parameters={"deadline_s": deadline} if deadline else {},
+        executors=[name], parameters=parameters,
     )  # fmt: skip
     intent = await with_timer(store, intent)
-    lease = await store.grant(deadline + AUDIT_TTL_SECONDS)
+    lease = await store.grant(parameters.get("deadline_s", 0.0) + AUDIT_TTL_SECONDS)
     with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
         revision = await store.put(keys.intent(intent.intent), encode(intent), lease=lease.id)
     return WrittenIntent(intent, (name,), revision)
 
 
-async def _read_drainable(store: Store, keys: Keys, target: str) -> Snapshot:
+async def read_drainable(store: Store, keys: Keys, target: str) -> Snapshot:
+    """Return the gateways' records. Raises NotFound, Conflict or StoreError."""
     name = target.partition("/")[2]
     # An etcd outage can cost a live gateway its lease, and it takes a moment to register again.
     # A budget of reads, because a deadline could pass during one read that waits for the outage to end.
