@@ -136,8 +136,7 @@ async def test_clients_without_a_load_balancer_cause_only_a_warning(
         await stream.task
         code, _, err = await command
         assert code == 0 and f"gateway/{name} fails /ready but is not idle (clients keep sending to it)" in err
-    await hosts.cli("drain", f"node/{name}", "--yes", "--detach")
-    await hosts.undrain(name)
+    assert (await hosts.cli("undrain", f"gateway/{name}"))[0] == 0
 
 
 async def test_two_drains_at_the_same_moment_leave_a_gateway_ready(hosts: Hosts) -> None:
