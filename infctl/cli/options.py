@@ -42,9 +42,15 @@ class ClusterFlags:
 
     def resolve(self) -> ClusterTarget:
         """Find the cluster. Raises UsageError or ConfigError."""
-        from infctl.client.connect import find_cluster
+        from infctl.client.connect import find_cluster, is_update_due
 
-        return find_cluster(self.endpoints, self.context, self.cluster)
+        target = find_cluster(self.endpoints, self.context, self.cluster)
+        if target.login_folder and is_update_due(target.login_folder):
+            from infctl.client.hosts.login import update_endpoints
+
+            update_endpoints(target.login_folder)
+            return find_cluster(self.endpoints, self.context, self.cluster)
+        return target
 
 
 Labels = Annotated[

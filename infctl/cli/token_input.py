@@ -11,6 +11,9 @@ import typer
 from infctl.domain.errors import UsageError
 
 TokenArgument = Annotated[str, typer.Argument(metavar="[TOKEN]", show_default=False)]
+Control = Annotated[
+    str, typer.Option("--control", metavar="HOST", help="A control host to ask, if the known ones have been replaced.")
+]
 TokenFile = Annotated[
     str, typer.Option("--token-file", metavar="FILE", help="Read the token from this file, or from stdin with -.")
 ]

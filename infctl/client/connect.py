@@ -7,6 +7,7 @@ variables. The token for the read-only APIs comes from INFCTL_READ_TOKEN_FILE, e
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from infctl.config.security.tls_files import check_files, from_environment
-from infctl.domain.errors import UsageError
+from infctl.domain.errors import StoreUnavailable, UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 
@@ -23,12 +24,14 @@ if TYPE_CHECKING:  # shell completion imports this module
     from infctl.ports.store import Store
     from infctl.store.keys import Keys
 
+_LOGIN_UPDATE_SECONDS = 600.0  # less than replacing three control hosts takes, and rare enough to slow no script
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterTarget:
     """Connection settings of a cluster. `origin` names their source, for messages.
 
-    `protected` clusters require extra confirmation for changes.
+    `protected` clusters require extra confirmation for changes. A context from `infctl login` has a `login_folder`.
     """
 
     endpoints: tuple[str, ...]
@@ -38,6 +41,7 @@ class ClusterTarget:
     read_token_file: Path | None = None
     protected: bool = False
     login: PasswordLogin | None = None
+    login_folder: Path | None = None
 
 
 def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> ClusterTarget:
@@ -75,7 +79,23 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
         read_token_file=token_file,
         protected=selected.protected,
         login=selected.login,
+        login_folder=_find_login_folder(selected),
     )
+
+
+def _find_login_folder(context: Context) -> Path | None:
+    from infctl.config.context import logins_home
+
+    folder = context.tls.cert.parent if context.tls and context.tls.cert else None
+    return folder if folder and folder.parent == logins_home() else None
+
+
+def is_update_due(login_folder: Path) -> bool:
+    """Return whether a login should ask for the current control hosts. Its state file's time says when it last did."""
+    try:
+        return abs(time.time() - (login_folder / "cluster.json").stat().st_mtime) > _LOGIN_UPDATE_SECONDS
+    except OSError:
+        return False
 
 
 def _token_file() -> Path | None:
@@ -105,6 +125,11 @@ async def open_cluster(cluster_target: ClusterTarget) -> AsyncIterator[tuple[Sto
     )
     try:
         yield store, keys
+    except StoreUnavailable as error:
+        if cluster_target.login_folder and type(error) is StoreUnavailable:
+            advice = "if all control hosts have been replaced, run infctl login --control HOST"
+            error.hint = "; ".join(filter(None, (error.hint, advice)))
+        raise
     finally:
         await store.close()
 

@@ -80,6 +80,11 @@ def config_home() -> Path:
     return Path(base) / "infctl"
 
 
+def logins_home() -> Path:
+    """`infctl login` keeps a folder here for each of its contexts."""
+    return config_home() / "logins"
+
+
 def state_home() -> Path:
     base = os.environ.get("XDG_STATE_HOME") or os.path.join(os.path.expanduser("~"), ".local", "state")
     return Path(base) / "infctl"

@@ -19,7 +19,7 @@ from tests.support.clusters.joined_hosts import JoinedHosts, read_blocks
 from tests.support.needs import need
 from tests.support.network import netns
 from tests.support.network.hosts import hosts
-from tests.support.processes.real_systemd import why_not
+from tests.support.processes.real_systemd import PROJECT, why_not
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -35,7 +35,19 @@ POOL = POOL.replace(
 )
 STEPS_TO_ETCD = ("etc/infctl/cluster.json", "etc/infctl/ca.pem", "etc/systemd/system/etcd.service")
 STEPS_AFTER_ETCD = ("etc/infctl/keys.yaml", "etc/systemd/system/infctl-noded.service")
-REPLACE_HOST, RECOVER_QUORUM, RESTORE, *_ = read_blocks("operate/runbooks/etcd-member.md")
+
+
+def read_section(title):
+    """Return the blocks of a section of the runbook, for root and with --force as above."""
+    page = (PROJECT / "docs/operate/runbooks/etcd-member.md").read_text()
+    section = page.split(f"\n## {title}\n")[1].partition("\n## ")[0].replace("sudo ", "")
+    section = re.sub(r"cluster (join|restore)", r"\g<0> --force", section)
+    return re.findall(r"^```sh\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
+
+
+REPLACE_HOST, JOIN_CONTROL = read_section("Replace a control host")
+(RECOVER_QUORUM,) = read_section("Recover from a lost quorum")
+(RESTORE,) = read_section("Restore a snapshot")
 
 
 def until(condition, what, every=1.0):
@@ -63,8 +75,8 @@ def wait_until_whole(site):
     until(lambda: all(site.complete(host, site.key).is_success for host in CONTROLS), "all gateways serve")
 
 
-def read_launches(site):
-    endpoints = [item["status"] for item in site.get("get endpoints").get("items", [])]
+def read_launches(site, on="gpu-1"):
+    endpoints = [item["status"] for item in site.get("get endpoints", on).get("items", [])]
     return {endpoint["launch"]: endpoint["generation"] for endpoint in endpoints}
 
 
@@ -154,7 +166,7 @@ def test_a_control_host_dies_and_is_replaced(site):
         until(lambda: site.get("cluster status").get("quorum"), "a leader")
         token = site.run("gpu-1", REPLACE_HOST).split()[-1]
         assert "gpu-3" not in str(site.get("cluster status"))
-        site.run("gpu-3", f"{JOIN} {token}")
+        site.run("gpu-3", f"echo {token} >control.token\n{JOIN_CONTROL}")
         wait_until_whole(site)
     old_files["pem"] = sign_again(site, old_files["pem"], timedelta(days=1))  # or it might merely have expired
     for suffix, text in old_files.items():
@@ -262,7 +274,7 @@ def test_a_new_machine_restores_a_snapshot_that_is_newer_than_its_files(site):
     site.cut_power("gpu-1")
     site.power_on("gpu-1")
     shutil.copytree(site.folder / "backup", site.path("gpu-1", "root/backup"))
-    site.run("gpu-1", f"cp -r backup/infctl /etc; SNAPSHOT=backup/snapshot\n{RESTORE.strip()} --force")
+    site.run("gpu-1", f"cp -r backup/infctl /etc; SNAPSHOT=backup/snapshot\n{RESTORE}")
     until(lambda: site.complete("gpu-1", new_key).status_code != 401, "the newer key is accepted")
     assert site.get("cluster status")["quorum"]
 

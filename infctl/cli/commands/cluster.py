@@ -19,7 +19,7 @@ from infctl.cli.options import ClusterFlags, Confirm, DryRun, TableFormat, check
 from infctl.cli.output.records import print_document
 from infctl.cli.progress import print_progress
 from infctl.cli.runner import run_async
-from infctl.cli.token_input import TokenArgument, TokenFile, read_token
+from infctl.cli.token_input import Control, TokenArgument, TokenFile, read_token
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.cluster_status import read_status
 from infctl.client.hosts import setup, sglang
@@ -173,22 +173,26 @@ def init(
     options = setup.HostOptions(name, check_address(address), dry_run, force, print_progress)
     if tokens := _set_up(partial(setup.init, cluster=settings), options, install_sglang=install_sglang):
         run_async(setup.apply_flags(given, print_progress))
-        io.out(f"The gateway is at https://{in_url(require_state().address)}:{CLIENT_PORT}")
+        state = require_state()
+        io.out(f"The gateway is at https://{in_url((*state.cluster.gateway_names, state.address)[0])}:{CLIENT_PORT}")
         io.out(f"Its CA is {FOLDER}/ca.pem, and a first API key is in {setup.FIRST_KEY}")
     for token in tokens:
         io.out(f"\nTo add a {token.kind} host within 24 hours, run there:\n  infctl cluster join {token.text}")
+    if tokens:
+        io.out('\nRun it as root. If sudo does not find infctl, begin with: sudo "$(command -v infctl)"')
 
 
 def join(
     token: TokenArgument = "",
     token_file: TokenFile = "",
+    control: Control = "",
     name: Name = "",
     address: Address = "",
     install_sglang: InstallSglang = False,
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
-    parsed = parse_token(read_token(token, token_file))
+    parsed = parse_token(read_token(token, token_file), control)
     options = setup.HostOptions(name or parsed.name, check_address(address), dry_run, force, print_progress)
     _set_up(partial(setup.join, token=parsed), options, install_sglang=install_sglang)
 

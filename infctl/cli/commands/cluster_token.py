@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -13,10 +14,11 @@ from infctl.cli.progress import parse_duration
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import open_cluster
+from infctl.client.hosts import api
 from infctl.client.hosts.tokens import create_token
 from infctl.client.ops import cluster_keys
 from infctl.client.ops.identities import require_controls
-from infctl.domain.errors import UsageError
+from infctl.domain.errors import NodeUnreachable, UsageError
 from infctl.domain.ids import check_name
 from infctl.store.records.access import HOST_KINDS, USER_KINDS
 from infctl.store.stamp import text_of
@@ -77,7 +79,11 @@ def new(
             if target.tls is None or target.tls.ca is None:
                 raise UsageError(f"{target.origin} names no CA", hint="use the context that init or login has saved")
             ca = target.tls.ca.read_text()
-            io.out((await create_token(store, keys, kind, controls, ca, name=name, ttl=seconds)).text)
+            names = []
+            with suppress(NodeUnreachable):  # the token still has the addresses
+                names = (await api.call(controls, ca, "info")).cluster.gateway_names
+            token = await create_token(store, keys, kind, controls, ca, gateway_names=names, name=name, ttl=seconds)
+            io.out(token.text)
 
     run_async(create())
 

@@ -8,20 +8,22 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.runner import run_async
-from infctl.cli.token_input import TokenArgument, TokenFile, read_token
+from infctl.cli.token_input import Control, TokenArgument, TokenFile, read_token
 from infctl.cli.tree import leaf
 from infctl.client.hosts.login import log_in, renew
-from infctl.client.hosts.tokens import parse_token
+from infctl.client.hosts.tokens import parse_control, parse_token
 
 HELP = """Get a certificate with your role, and make the cluster the current context.
 
 An admin makes the token with `infctl cluster token new ROLE --name YOU`, and it works once. The certificate lasts a
-year. Without a token, this renews it, also after its expiry, and updates the context's endpoints.
+year. Without a token, this renews it, also after its expiry, and updates the context's endpoints. Other commands
+update them too, as long as a known control host or a name of the gateways answers.
 
 \b
 Examples:
   infctl login --token-file amy.token
   infctl login
+  infctl login --control 10.0.0.9
 """
 
 
@@ -35,8 +37,9 @@ def login(
     context: Annotated[
         str, typer.Option("--context", metavar="NAME", help="Name of the context; by default the cluster's.")
     ] = "",
+    control: Control = "",
 ) -> None:
     if token or token_file:
-        io.out(run_async(log_in(parse_token(read_token(token, token_file)), context)))
+        io.out(run_async(log_in(parse_token(read_token(token, token_file), control), context)))
     else:
-        io.out(run_async(renew(context)))
+        io.out(run_async(renew(context, control and parse_control(control))))

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import json
 import os
-import random
 import socket
 import time
 from collections.abc import Awaitable, Callable
@@ -108,8 +107,7 @@ class Agent:
     async def _sync_worker(self, state: HostState) -> None:
         requests = certificates.make_signing_requests(state.kind) if _is_renewal_due(state) else {}
         request = api.build_request(state, signing_requests=requests, report=self._build_report(state))
-        controls = random.sample(state.cluster.controls, len(state.cluster.controls))
-        reply = await api.call(controls, (FOLDER / "ca.pem").read_text(), "sync", request)
+        reply = await api.call(api.list_servers(state.cluster), (FOLDER / "ca.pem").read_text(), "sync", request)
         if reply.files:
             await self._save_certificates(state, reply.files)
         await self._adopt(state, reply.cluster)

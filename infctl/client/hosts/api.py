@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import ssl
 import time
 from collections.abc import Sequence
@@ -12,7 +13,7 @@ import httpx
 import msgspec
 
 from infctl.client.hosts.certificates import CONTROL_NAME
-from infctl.client.hosts.state import JOIN_PORT, HostState, Reply, Request
+from infctl.client.hosts.state import JOIN_PORT, ClusterInfo, HostState, Reply, Request
 from infctl.client.hosts.tokens import Token, digest_ca
 from infctl.config.host_address import in_url
 from infctl.domain.errors import ConfigError, Conflict, InfctlError, NodeUnreachable, PermissionDenied, UsageError
@@ -26,8 +27,16 @@ def _url(address: str, path: str) -> str:
     return f"https://{in_url(address)}:{JOIN_PORT}/v1/{path}"
 
 
+def list_servers(cluster: ClusterInfo) -> list[str]:
+    """Return the control hosts in random order, and then the cluster's names, in case all have been replaced."""
+    return [*random.sample(cluster.controls, len(cluster.controls)), *cluster.gateway_names]
+
+
 def _unreachable(problems: Sequence[str]) -> NodeUnreachable:
-    hint = f"check port {JOIN_PORT} of the control hosts, and systemctl status infctl-cluster there"
+    hint = (
+        f"check port {JOIN_PORT} of the control hosts, and systemctl status infctl-cluster there; "
+        "if they have been replaced, pass --control HOST to infctl cluster join or infctl login"
+    )
     return NodeUnreachable("; ".join(["no control host answers", *problems]), hint=hint)
 
 
@@ -36,7 +45,7 @@ async def fetch_ca(token: Token) -> tuple[str, str]:
     problems = []
     failure = None
     async with httpx.AsyncClient(verify=False, trust_env=False, timeout=_TIMEOUT) as http:
-        for address in token.controls:
+        for address in (*token.controls, *token.gateway_names):
             try:
                 response = await http.get(_url(address, "ca"))
                 ca = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(response.text))  # only what the digest covers

@@ -1,22 +1,28 @@
-"""`infctl login`: gets a user's certificate, and saves a context with it."""
+"""`infctl login`: gets a user's certificate, saves a context with it, and keeps its endpoints current."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import dataclasses
 import secrets
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from infctl.client.hosts import api, certificates
-from infctl.client.hosts.state import HostState, read_state
+from infctl.client.hosts.state import STATE_FILE, HostState, read_state
 from infctl.client.hosts.tokens import Token
 from infctl.client.hosts.units import write_context
-from infctl.config.context import config_home, load_contexts
-from infctl.domain.errors import Conflict, UsageError
+from infctl.config.context import load_contexts, logins_home, save_context
+from infctl.domain.errors import Conflict, InfctlError, UsageError
 from infctl.domain.ids import check_name
 from infctl.store.records.access import USER_KINDS
 
+_UPDATE_SECONDS = 20.0  # five dead control hosts take 15 s, and the cluster's name comes after them
+
 
 def _folder_of(context: str) -> Path:
-    return config_home() / "logins" / check_name(context, "--context")
+    return logins_home() / check_name(context, "--context")
 
 
 async def log_in(token: Token, context: str) -> str:
@@ -39,23 +45,24 @@ async def log_in(token: Token, context: str) -> str:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificates.save_files({"ca.pem": ca}, folder)
     state.save(folder)
-    return await _fetch_certificate(state, context, token.secret)
+    return await _fetch_certificate(state, context, token.secret, control)
 
 
-async def renew(context: str) -> str:
-    """Get a new certificate and the current endpoints. Raises InfctlError."""
+async def renew(context: str, control: str = "") -> str:
+    """Get a new certificate and the current endpoints, from `control` if it is given. Raises InfctlError."""
     context = context or load_contexts().current
     if not context or (state := read_state(_folder_of(context))) is None:
         raise UsageError("a token is needed", hint="ask for one: infctl cluster token new operator --name YOU")
-    return await _fetch_certificate(state, context, "")
+    return await _fetch_certificate(state, context, "", control)
 
 
-async def _fetch_certificate(state: HostState, name: str, token: str) -> str:
+async def _fetch_certificate(state: HostState, name: str, token: str, control: str) -> str:
     folder = _folder_of(name)
     requests = certificates.make_signing_requests(state.kind, folder)
     request = api.build_request(state, token=token, signing_requests=requests)
     action = "join" if state.unfinished else "sync"
-    reply = await api.call(state.cluster.controls, (folder / "ca.pem").read_text(), action, request)
+    servers = [*filter(None, [control]), *api.list_servers(state.cluster)]
+    reply = await api.call(servers, (folder / "ca.pem").read_text(), action, request)
     certificates.save_files(reply.files, folder)
     state.cluster = reply.cluster
     state.unfinished = ""
@@ -63,3 +70,27 @@ async def _fetch_certificate(state: HostState, name: str, token: str) -> str:
     write_context(state, name, folder, make_current=True)
     state.save(folder)
     return f"logged in as {state.name} with the role {state.kind}; the current context is {name}"
+
+
+def update_endpoints(folder: Path) -> None:
+    """Ask for the current control hosts, and save them in the context of the login in `folder`.
+
+    It never fails: the old endpoints may still work, and otherwise the command itself says so.
+    """
+    with contextlib.suppress(InfctlError, OSError):
+        # In a thread, because the caller may run an event loop. It is never joined, so that Ctrl-C works at once.
+        ThreadPoolExecutor(1).submit(lambda: asyncio.run(_update_endpoints(folder))).result()
+
+
+async def _update_endpoints(folder: Path) -> None:
+    (folder / STATE_FILE).touch()  # so that an outage does not delay every command
+    state = read_state(folder)
+    context = load_contexts().contexts.get(folder.name)
+    if not state or not context or context.endpoints != state.cluster.endpoints:  # the user may have chosen a tunnel
+        return
+    async with asyncio.timeout(_UPDATE_SECONDS):
+        reply = await api.call(api.list_servers(state.cluster), (folder / "ca.pem").read_text(), "info")
+    if reply.cluster != state.cluster and reply.cluster.restored_at >= state.cluster.restored_at:
+        state.cluster = reply.cluster
+        save_context(dataclasses.replace(context, endpoints=state.cluster.endpoints), make_current=False)
+        state.save(folder)

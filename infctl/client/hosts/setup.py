@@ -78,7 +78,7 @@ def _resume(options: HostOptions, kind: str, *, is_founder: bool) -> HostState |
     return state
 
 
-def _new_state(options: HostOptions, kind: str, cluster: ClusterInfo, command: str) -> HostState:
+def new_state(options: HostOptions, kind: str, cluster: ClusterInfo, command: str) -> HostState:
     return HostState(
         name=options.name or socket.gethostname().partition(".")[0].lower().replace("_", "-"),
         address=options.address or preflight.find_address(cluster.controls),
@@ -91,7 +91,7 @@ def _new_state(options: HostOptions, kind: str, cluster: ClusterInfo, command: s
     )
 
 
-def _begin(state: HostState, options: HostOptions) -> bool:
+def begin(state: HostState, options: HostOptions) -> bool:
     """Return False for a dry run."""
     services = ", ".join([*(["etcd"] if state.is_control else []), *units.list_daemons(state), units.AGENT])
     verb = "would set up" if options.dry_run else "setting up"
@@ -102,7 +102,7 @@ def _begin(state: HostState, options: HostOptions) -> bool:
     return not options.dry_run
 
 
-async def _finish(state: HostState, options: HostOptions) -> None:
+async def finish(state: HostState, options: HostOptions) -> None:
     is_new = bool(state.unfinished)
     if state.is_control:
         async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
@@ -128,14 +128,14 @@ async def init(options: HostOptions, cluster: ClusterInfo) -> list[Token]:
 
     Raises InfctlError or OSError.
     """
-    state = _resume(options, CONTROL, is_founder=True) or _new_state(options, CONTROL, cluster, "init")
+    state = _resume(options, CONTROL, is_founder=True) or new_state(options, CONTROL, cluster, "init")
     if cluster.name not in ("", state.cluster.name):
         raise Conflict(f"this host's cluster is named {state.cluster.name}", hint="a name cannot be changed")
     state.cluster = replace(
         state.cluster, name=state.cluster.name or "default", controls=state.cluster.controls or [state.address]
     )
     await preflight.check_host(state, options.on_progress)
-    if not _begin(state, options):
+    if not begin(state, options):
         return []
     async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
         if state.unfinished:
@@ -145,12 +145,12 @@ async def init(options: HostOptions, cluster: ClusterInfo) -> list[Token]:
             await etcd_member.start(state, {})
             await retry("set up etcd", lambda: _set_up_etcd(registry, state))
             await etcd_member.start(state, {})  # its unit now insists on the data
-        await _finish(state, options)
+        await finish(state, options)
         ca = (FOLDER / "ca.pem").read_text()
         request = api.build_request(state)
         await retry("start the agent", lambda: api.call([state.address], ca, "sync", request), "see its journal")
-        controls = state.cluster.controls
-        return [await create_token(registry.store, registry.keys, kind, controls, ca) for kind in HOST_KINDS]
+        create = partial(create_token, registry.store, registry.keys, gateway_names=state.cluster.gateway_names)
+        return [await create(kind, state.cluster.controls, ca) for kind in HOST_KINDS]
 
 
 async def apply_flags(changes: dict[str, Any], on_progress: Callable[[str], None]) -> None:
@@ -194,7 +194,7 @@ async def join(options: HostOptions, token: Token) -> None:
     if state and (FOLDER / "ca.pem").exists() and (FOLDER / "ca.pem").read_text() != ca:
         raise Conflict("this host is in another cluster", hint="run infctl cluster leave first")
     cluster = (await api.call([control], ca, "info")).cluster
-    state = state or _new_state(options, token.kind, cluster, "join")
+    state = state or new_state(options, token.kind, cluster, "join")
     await preflight.check_host(state, options.on_progress)
     controls = [control, *cluster.controls]
     request = api.build_request(state, token=token.secret)
@@ -202,7 +202,7 @@ async def join(options: HostOptions, token: Token) -> None:
         reply = await api.call(controls, ca, "check", request)
     await preflight.check_cluster(state, reply)
     etcd_version = reply.etcd_version
-    if not _begin(state, options):
+    if not begin(state, options):
         return
     request = replace(request, signing_requests=certificates.make_signing_requests(state.kind))
     reply = await retry("join", lambda: api.call(controls, ca, "join", request), "run the command again")
@@ -216,7 +216,7 @@ async def join(options: HostOptions, token: Token) -> None:
     if not state.unfinished:  # all control hosts may have changed while it was off
         units.write_endpoints(state)
         await units.restart_daemons(state)
-    await _finish(state, options)
+    await finish(state, options)
 
 
 async def check_removed(state: HostState) -> None:
@@ -252,6 +252,7 @@ async def leave(state: HostState) -> None:
     if state.is_control:
         data = etcd_member.DATA
         folders += [Path("/var/lib/infctl/gateway"), etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
+        shutil.rmtree(snapshots.SECRETS, ignore_errors=True)
         with contextlib.suppress(OSError):  # or the next cluster would count and prune them as its own
             snapshots.SNAPSHOTS.rename(f"{snapshots.SNAPSHOTS}.old-{time.time_ns()}")
         remove_context(state.cluster.name, Path(state.contexts_file))

@@ -1,6 +1,7 @@
 """Takes and restores etcd's snapshots. They hold prompts and engine keys, so only root can read them.
 
-Invariant: scheduled snapshots are numbered and deleted in that order, so a wrong clock never decides which ones stay.
+Invariants: scheduled snapshots are numbered and deleted in that order, so a wrong clock never decides which ones stay;
+their folder is a whole backup, because it also has the cluster's CA and tokens.
 """
 
 from __future__ import annotations
@@ -26,13 +27,18 @@ from infctl.client.hosts.state import ETCD_PORT, FOLDER, STATE_FILE, HostState
 from infctl.client.hosts.tokens import digest_ca
 from infctl.client.ops.controller import set_paused
 from infctl.config.host_address import in_url
+from infctl.config.replace_file import replace_file
 from infctl.domain.errors import ConfigError, InfctlError, NodeUnreachable, StoreUnavailable
 
 SNAPSHOTS = Path("/var/lib/infctl/snapshots")
 ACCESS_FILE = FOLDER / "access.json"  # the agent's copy of `Registry.export_access`
+SECRETS = SNAPSHOTS / FOLDER.name  # laid out as FOLDER, so that a copy of that folder can take its place
+SHARED_FILES = ("ca.pem", "ca.key", "tokens", "operator.token", "viewer.token")
+FIRST_KEY = "api.key"  # only the first host has it
 SCHEDULED = "scheduled"
 MAX_SCHEDULED = 5
 _SCHEDULED_NAME = re.compile(rf"{SCHEDULED}-\d{{8}}T\d{{6}}Z(?:-(\d+))?\.db")  # 0.4.0 wrote no number
+_STAMP = re.compile(r"-(\d{8}T\d{6}Z)")
 _DATABASE = "member/snap/db"
 _DIGEST_BYTES = 32  # etcd appends the SHA-256
 
@@ -49,8 +55,24 @@ def _list_scheduled() -> list[tuple[int, Path]]:
     return sorted((int(match[1] or 0), SNAPSHOTS / match[0]) for match in matches if match)
 
 
+def _make_stamp() -> str:
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+
+
+def find_newest(folder: Path) -> Path:
+    """Go by the names, since a copy may have lost the files' times. One dated in the future comes last.
+
+    Raises ConfigError.
+    """
+    stamps = {path: match[1] for path in folder.glob("*.db") if (match := _STAMP.search(path.name))}
+    if not stamps:
+        raise ConfigError(f"{folder} has no snapshot", hint=f"name a snapshot, or a copy of {SNAPSHOTS}")
+    now = _make_stamp()
+    return max(stamps, key=lambda path: (stamps[path] <= now, stamps[path], path.name))
+
+
 def _choose_path(label: str) -> Path:
-    name = f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+    name = f"{label}-{_make_stamp()}"
     if label == SCHEDULED:
         last_number = max((number for number, _ in _list_scheduled()), default=0)
         name += f"-{last_number + 1}"
@@ -78,8 +100,16 @@ async def take(state: HostState, label: str) -> Path:
     flags.append(f"--endpoints=https://{in_url(state.address)}:{ETCD_PORT}")
     await _run_tool("etcdctl", *flags, "snapshot", "save", unverified)
     await asyncio.to_thread(verify, unverified)
+    _copy_secrets()
     unverified.replace(path)
     return path
+
+
+def _copy_secrets() -> None:
+    SECRETS.mkdir(mode=0o700, exist_ok=True)
+    for name in (*SHARED_FILES, FIRST_KEY, STATE_FILE):
+        if (FOLDER / name).exists():
+            replace_file(SECRETS / name, (FOLDER / name).read_text(), mode=0o600)
 
 
 async def _run_tool(name: str, *arguments: str | Path) -> None:
@@ -98,23 +128,23 @@ def verify(path: Path) -> None:
             raise ConfigError(f"{path} is damaged, or is no etcd snapshot", hint=f"choose another from {SNAPSHOTS}")
 
 
-def read_ca_digest() -> bytes:
-    return digest_ca((FOLDER / "ca.pem").read_text()).hex().encode()
+def read_ca_digest(folder: Path = FOLDER) -> bytes:
+    return digest_ca((folder / "ca.pem").read_text()).hex().encode()
 
 
-def _check_cluster(path: Path) -> None:
+def check_cluster(path: Path, folder: Path = FOLDER) -> None:
     """`init` has stored the CA's digest, and etcd's file holds values as they are."""
     with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        if content.find(read_ca_digest()) < 0:
+        if content.find(read_ca_digest(folder)) < 0:
             raise ConfigError(f"{path} is a snapshot of another cluster", hint=f"choose another from {SNAPSHOTS}")
 
 
 async def restore(state: HostState, snapshot: Path | None, on_progress: Callable[[str], None], *, force: bool) -> None:
     """Make this host the only member, with a snapshot or its own data. The others join it. Raises InfctlError."""
-    preflight.check_port(state.address, 0)
+    _check_own_address(state)
     if snapshot:
         verify(snapshot)
-        _check_cluster(snapshot)
+        check_cluster(snapshot)
     elif not (DATA / _DATABASE).exists():
         raise ConfigError("this host has no etcd data", hint=f"name a snapshot, for example from {SNAPSHOTS}")
     is_new_machine = not (units.UNITS / f"{units.AGENT}.service").exists()
@@ -124,11 +154,7 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
     FOLDER.chmod(0o755)  # a copy may have lost its modes
     for path in filter(Path.exists, [*preflight.list_files(state), FOLDER / STATE_FILE]):
         path.chmod(0o644 if path.suffix == ".pem" else 0o600)
-    certificates.sign_own(state)
-    await etcd_member.install()
-    restored_at = max(time.time(), state.cluster.restored_at + 1)
-    restored = await _build_data(state, snapshot, restored_at)
-    state.cluster = replace(state.cluster, restored_at=restored_at)
+    restored = await prepare_data(state, snapshot)
     state.unfinished = "restore"
     state.must_rejoin = False
     state.save()
@@ -140,13 +166,8 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
     await units.run("systemctl", "start", units.AGENT)  # which tells the others
     hint = "run systemctl stop etcd there, and this command again"
     await etcd_member.retry("stop the other members", lambda: _check_stopped(state.other_controls), hint)
-    etcd_member.set_data_aside()
-    restored.rename(DATA)
-    await etcd_member.start(state, {})
     async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
-        if snapshot:
-            pause = partial(set_paused, registry.store, registry.keys, paused=True, reason=f"restored {snapshot.name}")
-            await etcd_member.retry("start etcd", pause)
+        await start_restored(registry, state, restored, snapshot)
         if access is None:
             on_progress("hosts, users, tokens and API keys are as in the snapshot")
             await etcd_member.retry("register this host", lambda: registry.register(state.identity))
@@ -156,6 +177,34 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
     state.unfinished = ""
     state.save()
     on_progress(f"restored; the old data is beside {DATA}, and the other control hosts join by themselves")
+
+
+def _check_own_address(state: HostState) -> None:
+    try:
+        preflight.check_port(state.address, 0)
+    except ConfigError as error:
+        hint = f"on a new host, move {FOLDER} into the snapshot's folder, and run the command again"
+        raise ConfigError(error.message, hint=hint) from None
+
+
+async def prepare_data(state: HostState, snapshot: Path | None) -> Path:
+    """Return a data folder in which this host is the only member. The caller saves `state`. Raises InfctlError."""
+    certificates.sign_own(state)
+    await etcd_member.install()
+    restored_at = max(time.time(), state.cluster.restored_at + 1)
+    restored = await _build_data(state, snapshot, restored_at)
+    state.cluster = replace(state.cluster, restored_at=restored_at)
+    return restored
+
+
+async def start_restored(registry: Registry, state: HostState, restored: Path, snapshot: Path | None) -> None:
+    """Start the stopped etcd on the result of `prepare_data`. Raises InfctlError."""
+    etcd_member.set_data_aside()
+    restored.rename(DATA)
+    await etcd_member.start(state, {})
+    if snapshot:
+        pause = partial(set_paused, registry.store, registry.keys, paused=True, reason=f"restored {snapshot.name}")
+        await etcd_member.retry("start etcd", pause)
 
 
 async def _build_data(state: HostState, snapshot: Path | None, restored_at: float) -> Path:

@@ -120,13 +120,13 @@ def read_state(folder: Path = FOLDER) -> HostState | None:
         raise ConfigError(f"{folder / STATE_FILE}: {error}", hint="restore it from a backup") from None
 
 
-def _require_root() -> None:
+def require_root() -> None:
     if os.geteuid():
         raise PermissionDenied("only root may do this", hint="use sudo")
 
 
 def require_state(*, control: bool = False) -> HostState:
-    _require_root()
+    require_root()
     state = read_state()
     if state is None or (control and not state.is_control):
         what = "no control host" if state else "in no cluster that infctl has set up"
@@ -137,7 +137,7 @@ def require_state(*, control: bool = False) -> HostState:
 @contextlib.asynccontextmanager
 async def lock_host() -> AsyncIterator[None]:
     """Keep the agent and the commands from changing the host at once. Raises PermissionDenied or Conflict."""
-    _require_root()
+    require_root()
     with os.fdopen(os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600)) as lock:
         for _ in range(_LOCK_SECONDS * 10):
             with contextlib.suppress(BlockingIOError):

@@ -31,7 +31,9 @@ async def log_in(state: HostState, python: Path, on_progress: Callable[[str], No
             return
         await identities.remove(store, keys, f"user/{name}", reason="its host was set up again")
         ca = (FOLDER / "ca.pem").read_text()
-        token = await create_token(store, keys, Role.ADMIN, [state.address], ca, name=name, ttl=_TOKEN_SECONDS)
+        token = await create_token(
+            store, keys, Role.ADMIN, [state.address], ca, gateway_names=(), name=name, ttl=_TOKEN_SECONDS
+        )
         await units.run(*units.program(python, "infctl"), "login", "--token-file", "-", user=user, stdin=token.text)
         on_progress(f"{user} is logged in as the admin {name}")
     except InfctlError as error:

@@ -1,4 +1,4 @@
-"""Tokens for `join` and `login`. Each has the control hosts' addresses, the digest of the CA and a secret."""
+"""Tokens for `join` and `login`. Each says where the control hosts are, and has the CA's digest and a secret."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import base64
 import secrets
 import ssl
 import time
+from collections.abc import Sequence
 from hashlib import sha256
 
 import msgspec
+from msgspec.structs import replace
 
 from infctl.client.hosts.state import digest_of
+from infctl.client.ops.auth_certs import parse_address
 from infctl.client.ops.cluster_keys import ID_LENGTH
 from infctl.config.host_address import host_address
 from infctl.domain.errors import UsageError
@@ -28,20 +31,28 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     controls: list[str]
     ca_digest: bytes
     secret: str
+    gateway_names: list[str] = []  # they outlast the addresses; 0.4.0 neither writes nor reads them
 
     @property
     def text(self) -> str:
         return f"infctl-{self.kind}-{base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip('=')}"
 
 
-def parse_token(text: str) -> Token:
-    """Raises UsageError, which never repeats the text."""
+def parse_token(text: str, control: str = "") -> Token:
+    """`control` takes the place of the token's addresses. Raises UsageError, which never repeats the text."""
     try:
         _, _, body = "".join(text.split()).split("-", 2)
         token = msgspec.msgpack.decode(base64.urlsafe_b64decode(body + "=="), type=Token)
-        return msgspec.structs.replace(token, controls=list(map(host_address, token.controls)))
-    except ValueError:
+        controls = list(map(host_address, token.controls))
+        names = list(map(parse_control, token.gateway_names))
+    except (ValueError, UsageError):
         raise UsageError("this is not a whole token", hint="make one with infctl cluster token new") from None
+    return replace(token, controls=[parse_control(control)] if control else controls, gateway_names=names)
+
+
+def parse_control(host: str) -> str:
+    """Return the name or address in its usual form. Raises UsageError."""
+    return str(parse_address("control", host.lower()).value)
 
 
 def digest_ca(pem: str) -> bytes:
@@ -54,9 +65,17 @@ def token_key(keys: Keys, secret: str) -> str:
 
 
 async def create_token(
-    store: Store, keys: Keys, kind: str, controls: list[str], ca: str, *, name: str = "", ttl: float = DEFAULT_TTL
+    store: Store,
+    keys: Keys,
+    kind: str,
+    controls: list[str],
+    ca: str,
+    *,
+    gateway_names: Sequence[str],
+    name: str = "",
+    ttl: float = DEFAULT_TTL,
 ) -> Token:
-    token = Token(kind, name, controls, digest_ca(ca), secrets.token_urlsafe(18))
+    token = Token(kind, name, controls, digest_ca(ca), secrets.token_urlsafe(18), list(gateway_names))
     record = TokenRecord(digest=digest_of(token.secret), kind=kind, expires=time.time() + ttl, name=name)
     await store.put(token_key(keys, token.secret), encode(record))
     return token

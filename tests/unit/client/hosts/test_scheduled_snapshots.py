@@ -60,6 +60,8 @@ def host(tmp_path, monkeypatch):
     (tmp_path / "member/snap/db").touch()
     monkeypatch.setattr(snapshots, "DATA", tmp_path)
     monkeypatch.setattr(snapshots, "SNAPSHOTS", tmp_path)
+    monkeypatch.setattr(snapshots, "FOLDER", tmp_path / "etc")
+    monkeypatch.setattr(snapshots, "SECRETS", tmp_path / "infctl")
     monkeypatch.setattr(snapshots, "Registry", lambda *_: host.registry)
     monkeypatch.setattr(snapshots, "_run_tool", host.save)
     monkeypatch.setattr(snapshots, "time", host)
