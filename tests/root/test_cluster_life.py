@@ -30,6 +30,7 @@ HOSTS = (*CONTROLS, WORKER)
 INIT = "infctl cluster init --force --certificate-lifetime 3m"
 JOIN = "infctl cluster join --force"
 POOL = read_blocks("start/production.md")[1].replace("engine: sglang", "engine: sim")
+POOL = POOL.replace("/opt/infctl/sglang/", "/opt/sglang/")
 POOL = POOL.replace(
     "  replicas: 2\n", "  replicas: 2\n  placement: {useGpus: false}\n  rollout: {minHealthySeconds: 1}\n"
 )
@@ -41,6 +42,7 @@ def read_section(title):
     """Return the blocks of a section of the runbook, for root and with --force as above."""
     page = (PROJECT / "docs/operate/runbooks/etcd-member.md").read_text()
     section = page.split(f"\n## {title}\n")[1].partition("\n## ")[0].replace("sudo ", "")
+    section = section.replace('"$(command -v infctl)"', "infctl")
     section = re.sub(r"cluster (join|restore)", r"\g<0> --force", section)
     return re.findall(r"^```sh\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 

@@ -103,6 +103,9 @@ def test_the_companys_certificate_stays_on_the_control_hosts(site):
     assert site.run(WORKER, "ls /etc/infctl/settings/*/ | grep -c tls || true") == "0"
     assert not site.run(CONTROL, "find /etc/infctl/settings -type f -perm /077")
     site.company = company
+    site.as_amy(CONTROL, POOL[POOL.index("INFCTL_API_KEY") :])
+    deployed = site.as_amy(CONTROL, "infctl deploy /models/llama-3.1-8b --name other --engine sim")
+    assert f"curl https://{NAME}:8443/" in deployed and "--cacert" not in deployed
 
 
 def test_doctor_shows_edited_files(site):

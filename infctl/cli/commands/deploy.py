@@ -17,6 +17,7 @@ from infctl.cli.pool_session import PoolSession, open_pool
 from infctl.cli.progress import parse_duration
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.api.gateway_tls import find_named_url
 from infctl.client.connect import open_cluster
 from infctl.client.local.cluster import specs_of
 from infctl.client.ops.apply import ApplyOutcome, apply_specs
@@ -156,4 +157,7 @@ async def _announce(pool: PoolSession) -> None:
     url = gateways[0].url
     tasks = (task_of(endpoint.role) for endpoint in snapshot.endpoints.values() if endpoint.pool == pool.name)
     ca = pool.place.tls.ca if pool.place.tls else None
-    print_first_request(pool.pool.model, url, next(tasks, ""), needs_key=await asks_for_key(pool.place, url), ca=ca)
+    needs_key = await asks_for_key(pool.place, url)
+    if named_url := find_named_url(gateways[0]):  # the company's certificate
+        url, ca = named_url, None
+    print_first_request(pool.pool.model, url, next(tasks, ""), needs_key=needs_key, ca=ca)

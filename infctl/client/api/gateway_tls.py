@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from infctl.client.connect import ClusterTarget
-from infctl.config.host_address import dialable
+from infctl.config.host_address import dialable, in_url
 from infctl.store.records.gateways import GatewayRecord
 
 
@@ -69,6 +69,16 @@ def make_context(ca: Path | str | None, certificates: Mapping[str, str]) -> ssl.
             continue
         context.names[address] = name
     return context
+
+
+def find_named_url(record: GatewayRecord) -> str:
+    """Return the URL under the certificate's name, or "" if the certificate is valid for the record's own."""
+    parts = urlsplit(dialable(record.url))
+    try:
+        name = choose_name(record.certificate, parts.hostname or "")
+    except ValueError:
+        return ""
+    return "" if name == parts.hostname else f"https://{in_url(name)}:{parts.port}"
 
 
 def choose_name(certificate: str, address: str) -> str:

@@ -93,7 +93,7 @@ async def run(*argv: str | Path, check: bool = True, user: str = "", stdin: str 
     command = list(map(str, argv))
     try:
         options = {"input": stdin, "capture_output": True, "errors": "replace", **_as_user(user)}
-        process = await asyncio.to_thread(subprocess.run, command, timeout=_COMMAND_SECONDS, **options)
+        process = await asyncio.to_thread(lambda: subprocess.run(command, timeout=_COMMAND_SECONDS, **options))
     except (OSError, KeyError, subprocess.TimeoutExpired) as error:
         raise StartFailed(f"{command[0]}: {error}") from None
     if check and process.returncode:
