@@ -13,7 +13,8 @@ WIDTH = 80
 # Commands that only have subcommands. They print their help when run without one.
 GROUPS = (
     *("", "debug", "streams", "gpu", "incident", "kv", "models", "xid", "node", "dev", "drill"),
-    *("auth", "auth key", "cluster", "cluster token", "config", "policy", "tools", "rollout", "controller"),
+    *("auth", "auth key", "cluster", "cluster token", "cluster config"),
+    *("config", "policy", "tools", "rollout", "controller"),
 )
 _FOLDER = os.path.join(os.path.dirname(__file__), "help")
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz-")

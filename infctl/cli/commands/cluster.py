@@ -14,6 +14,7 @@ import typer
 from infctl.cli import io
 from infctl.cli.commands import cluster_config, cluster_token
 from infctl.cli.commands.cluster_backup import RESTORE, SNAPSHOT, restore, snapshot
+from infctl.cli.commands.cluster_config import parse_setting
 from infctl.cli.host_changes import Address, Force, Name, change_host, check_address, confirm_on_host
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, TableFormat, check_output
 from infctl.cli.output.records import print_document
@@ -24,21 +25,22 @@ from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.cluster_status import read_status
 from infctl.client.hosts import setup, sglang
 from infctl.client.hosts.agent import Agent
+from infctl.client.hosts.settings_edit import CLUSTER_KEYS
 from infctl.client.hosts.state import (
     CLIENT_PORT,
     FOLDER,
     ClusterInfo,
+    read_state,
+    require_root,
     require_state,
 )
 from infctl.client.hosts.tokens import parse_token
 from infctl.client.hosts.upgrade import upgrade as upgrade_host
 from infctl.config.host_address import in_url
-from infctl.domain.errors import StoreUnavailable
+from infctl.domain.errors import Conflict, StoreUnavailable
 from infctl.domain.ids import check_name
 
 T = TypeVar("T")
-DEFAULT_CERTIFICATE_SECONDS = 90 * 86400.0  # a host that is off for up to 45 days returns with valid ones
-DEFAULT_SNAPSHOT_SECONDS = 12 * 3600.0  # five of them cover a weekend
 
 INIT = """Make this host a cluster.
 
@@ -134,42 +136,40 @@ def _set_up(
 
 
 def init(
+    context: typer.Context,
     name: Name = "",
     address: Address = "",
-    cluster: Annotated[
-        str, typer.Option("--cluster", metavar="NAME", help="The cluster's name; by default `default`.")
-    ] = "",
+    cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="The cluster's name.")] = "default",
     gateway_names: Annotated[
         list[str] | None,
         typer.Option("--gateway-name", metavar="HOST", help="A further name or address of all gateways. Repeatable."),
     ] = None,
     lifetime: Annotated[
-        str | None,
-        typer.Option("--certificate-lifetime", metavar="TIME", help="By default 90d. Hosts renew after half of it."),
-    ] = None,
+        str, typer.Option("--certificate-lifetime", metavar="TIME", help="Hosts renew theirs after half of it.")
+    ] = "90d",
     interval: Annotated[
-        str | None,
-        typer.Option("--snapshot-interval", metavar="TIME", help="By default 12h. Each control host keeps five."),
-    ] = None,
+        str, typer.Option("--snapshot-interval", metavar="TIME", help="Each control host keeps five snapshots.")
+    ] = "12h",
     install_sglang: InstallSglang = False,
     dry_run: DryRun = False,
     force: Force = False,
 ) -> None:
-    flags = {
-        "gatewayNames": (",".join(gateway_names) if gateway_names else None, "--gateway-name"),
-        "certificateLifetime": (lifetime, "--certificate-lifetime"),
-        "snapshotInterval": (interval, "--snapshot-interval"),
-    }
-    given = {
-        key: cluster_config.parse_setting(key, text, flag) for key, (text, flag) in flags.items() if text is not None
-    }
+    def is_given(parameter: str) -> bool:
+        source = context.get_parameter_source(parameter)
+        return source is not None and source.name == "COMMANDLINE"
+
     settings = ClusterInfo(
-        name=cluster and check_name(cluster, "--cluster"),
+        name=check_name(cluster, "--cluster"),
         controls=[],
-        certificate_seconds=given.get("certificateLifetime", DEFAULT_CERTIFICATE_SECONDS),
-        snapshot_seconds=given.get("snapshotInterval", DEFAULT_SNAPSHOT_SECONDS),
-        gateway_names=given.get("gatewayNames", []),
+        certificate_seconds=parse_setting("certificateLifetime", lifetime, "--certificate-lifetime"),
+        snapshot_seconds=parse_setting("snapshotInterval", interval, "--snapshot-interval"),
+        gateway_names=parse_setting("gatewayNames", ",".join(gateway_names or ()), "--gateway-name"),
     )
+    keys = {"gateway_names": "gatewayNames", "lifetime": "certificateLifetime", "interval": "snapshotInterval"}
+    given = {key: getattr(settings, CLUSTER_KEYS[key]) for parameter, key in keys.items() if is_given(parameter)}
+    require_root()
+    if is_given("cluster") and (existing := read_state()) and existing.cluster.name != cluster:
+        raise Conflict(f"this host's cluster is named {existing.cluster.name}", hint="a name cannot be changed")
     options = setup.HostOptions(name, check_address(address), dry_run, force, print_progress)
     if tokens := _set_up(partial(setup.init, cluster=settings), options, install_sglang=install_sglang):
         run_async(setup.apply_flags(given, print_progress))

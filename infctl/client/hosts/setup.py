@@ -124,16 +124,9 @@ async def finish(state: HostState, options: HostOptions) -> None:
 
 
 async def init(options: HostOptions, cluster: ClusterInfo) -> list[Token]:
-    """Return a worker and a control token. Of `cluster`, a second run uses only the name, which may be empty.
-
-    Raises InfctlError or OSError.
-    """
+    """Return a worker and a control token. Only the first run uses `cluster`. Raises InfctlError or OSError."""
     state = _resume(options, CONTROL, is_founder=True) or new_state(options, CONTROL, cluster, "init")
-    if cluster.name not in ("", state.cluster.name):
-        raise Conflict(f"this host's cluster is named {state.cluster.name}", hint="a name cannot be changed")
-    state.cluster = replace(
-        state.cluster, name=state.cluster.name or "default", controls=state.cluster.controls or [state.address]
-    )
+    state.cluster = replace(state.cluster, controls=state.cluster.controls or [state.address])
     await preflight.check_host(state, options.on_progress)
     if not begin(state, options):
         return []
