@@ -10,10 +10,11 @@ from typing import Any
 
 import structlog
 
-from infctl.domain.errors import Conflict, NotReady
+from infctl.domain.errors import Conflict, NotReady, StoreError
 from infctl.domain.model import EndpointState, Limits
 from infctl.domain.routing.admission import AdmissionLimits
-from infctl.ports.store import Store
+from infctl.ports.store import Compare, Delete, Store
+from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
 from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.components import Components
 from infctl_daemon.gateway.context import replaced_name
@@ -149,6 +150,16 @@ class Gateway(Components):
         await self._client_port.connections_closed()
         await streams_ended(self.registry)
 
+    async def _delete_old_record(self) -> None:
+        """A successor overwrites the record under our old name, unless it has another number of workers."""
+        name = self.context.name
+        await self._replaced.wait()
+        await asyncio.sleep(PUBLISH_SECONDS)  # until it has its own, so that the gateway is never missing
+        if name != self.context.name:
+            key = self.context.keys.gateway(name)
+            with contextlib.suppress(StoreError):  # then it goes with our lease
+                await self.store.txn([Compare.held_by(key, self.own_lease.id)], [Delete(key)])
+
     async def _run_once_open(
         self, run: Callable[[], Coroutine[Any, Any, None]], *, until_replaced: bool = False
     ) -> None:
@@ -176,6 +187,7 @@ class Gateway(Components):
             *(component.run() for component in components if component is not None),
             self._run_once_open(lambda: self.status.publish(self._peer_state)),
             self._run_once_open(self._intents.run),
+            self._delete_old_record(),
             self._run_once_open(self._probes.run),
             *(self._run_once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
             self._shedder.run(),

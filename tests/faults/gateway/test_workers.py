@@ -213,6 +213,12 @@ async def test_restarts_change_the_workers_and_fail_no_request(sims):
             streams += [await LongStream(service.url).started() for _ in range(3)]
             old_processes.append(await service.start("--workers", workers))
             await load.serves_more()
+
+        async def has_no_stale_record():
+            records = (await sims.cluster.store.range(sims.cluster.keys.gateway("front"))).kvs
+            return [kv.key.rpartition("/")[2] for kv in records if "-old-" not in kv.key] == ["front-w1", "front-w2"]
+
+        await until(has_no_stale_record, 60, "the record of the single process is gone")
         phases = [status["phase"] for status in (await service.list_statuses()).values()]
         assert phases == ["Ready", "Replaced", "Replaced"]
         await sims.hold(0)
