@@ -116,7 +116,7 @@ def test_it_switches_to_the_companys_certificate_valkey_and_workers(site):
         site.as_amy("gpu-1", VALKEY.replace("valkey.internal", site.network[OBSERVER].address))
     site.ca = company
     site.as_amy("gpu-1", POOL[POOL.index("INFCTL_API_KEY") :])
-    assert "gpu-3-w2" in site.as_amy("gpu-1", WITH_VALKEY + "infctl describe gateway/gpu-3")
+    until(lambda: "gpu-3-w2" in site.as_amy("gpu-1", WITH_VALKEY + "infctl describe gateway/gpu-3"), "two workers")
 
 
 def test_each_host_reboots_and_catches_up_before_it_serves(site):
@@ -142,7 +142,8 @@ def test_a_control_host_is_replaced_and_has_the_same_settings(site):
         token = site.as_amy("gpu-1", REMOVE_HOST).split()[-1]
         site.boot(REPLACEMENT)
         set_up_home(site, REPLACEMENT)
-        site.as_amy(REPLACEMENT, JOIN.replace("TOKEN", token))
+        output = site.as_amy(REPLACEMENT, JOIN.replace("TOKEN", token))
+        assert "amy is logged in" in output, output
         wait_until_whole(site, survivors)
     assert len({site.stream(host, trust_only(site.ca), **{"idempotency-key": "once"}) for host in survivors}) == 1
     assert "the same settings" in site.as_amy(REPLACEMENT, "infctl cluster config diff")

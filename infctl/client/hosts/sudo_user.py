@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from infctl.client.hosts import units
+from infctl.client.hosts import api, units
+from infctl.client.hosts.etcd_member import retry
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.state import FOLDER, HostState
 from infctl.client.hosts.tokens import create_token
@@ -31,6 +33,8 @@ async def log_in(state: HostState, python: Path, on_progress: Callable[[str], No
             return
         await identities.remove(store, keys, f"user/{name}", reason="its host was set up again")
         ca = (FOLDER / "ca.pem").read_text()
+        check_in = partial(api.call, [state.address], ca, "sync", api.build_request(state))
+        await retry("reach the agent", check_in, "see journalctl -u infctl-cluster")
         token = await create_token(
             store, keys, Role.ADMIN, [state.address], ca, gateway_names=(), name=name, ttl=_TOKEN_SECONDS
         )
