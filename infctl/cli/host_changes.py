@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
 
@@ -31,6 +32,10 @@ def change_host(work: Callable[[], Awaitable[T]]) -> T:
         async with lock_host():
             return await work()
 
+    if os.environ.get("SUDO_USER", "root") != "root":  # sudo -E keeps the user's, where root must leave no files
+        os.environ["HOME"] = pwd.getpwuid(0).pw_dir
+        for name in ("XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
+            os.environ.pop(name, None)
     os.umask(0o022)  # the services' users must reach their files; secrets get their own modes
     try:
         return run_async(run())

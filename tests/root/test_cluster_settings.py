@@ -8,14 +8,14 @@ import pytest
 
 from tests.root.test_cluster_life import POOL, until
 from tests.support.clusters.joined_hosts import read_blocks
-from tests.support.clusters.sudo_hosts import NAME, PIPX_VENV, SudoHosts, build_environment, trust_only
+from tests.support.clusters.sudo_hosts import IGNORE_RESET, NAME, PIPX_VENV, SudoHosts, build_environment, trust_only
 from tests.support.needs import need
 from tests.support.network import netns
 from tests.support.network.certs import Authority
 from tests.support.network.hosts import hosts
 from tests.support.processes.real_systemd import PROJECT, why_not
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900), IGNORE_RESET]
 
 CONTROL, WORKER = "gpu-1", "gpu-2"
 INIT, JOIN, _ = re.sub(" --install-sglang| *#.*", "", read_blocks("../README.md")[2]).splitlines()
@@ -123,6 +123,8 @@ def test_an_upgrade_goes_back_if_a_service_fails(site):
     source = (package / "__init__.py").read_text()
     with site.under_load([CONTROL], site.company):
         (package / "__init__.py").write_text(source + "import os\nif 'RUNTIME_DIRECTORY' in os.environ: os._exit(2)\n")
+        has_begun = f"until ! grep -q {old} /etc/systemd/system/infctl-noded.service; do sleep 0.05; done"
+        site.run(CONTROL, f"PYTHONPATH= /{PIPX_VENV}/bin/infctl cluster upgrade & {has_begun}; kill -KILL $!")
         assert "infctl-noded does not start" in site.as_amy(CONTROL, UPGRADE, code=1)
         assert site.run(CONTROL, show) == old
         site.run(CONTROL, "systemctl is-active --quiet infctl-noded")
@@ -130,3 +132,10 @@ def test_an_upgrade_goes_back_if_a_service_fails(site):
         site.as_amy(CONTROL, UPGRADE)
     new = site.run(CONTROL, show)
     assert new != old and site.run(CONTROL, "readlink /usr/local/bin/infctl") == f"{new}/bin/infctl"
+
+
+def test_a_new_cluster_on_the_same_host_logs_her_in_again(site):
+    site.as_amy(CONTROL, f"sudo infctl cluster leave --confirm {CONTROL}")
+    assert not site.run(CONTROL, "ls /etc/infctl")
+    site.as_amy(CONTROL, INIT.replace("sudo", "sudo -E") + "; infctl cluster status; sudo infctl cluster status")
+    assert not site.run(CONTROL, "find /home/amy/.config ! -user amy")

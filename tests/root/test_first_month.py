@@ -16,14 +16,14 @@ from tests.compat.release import RELEASES
 from tests.root.test_cluster_life import POOL, until
 from tests.root.test_cluster_settings import CERTIFICATE, JOIN, UPGRADE, VALKEY, give_certificate, read_warnings
 from tests.support.clusters.joined_hosts import read_blocks
-from tests.support.clusters.sudo_hosts import NAME, SudoHosts, build_environment, trust_only
+from tests.support.clusters.sudo_hosts import IGNORE_RESET, NAME, SudoHosts, build_environment, trust_only
 from tests.support.needs import need
 from tests.support.network import netns
 from tests.support.network.hosts import OBSERVER, hosts, reap
 from tests.support.processes.real_systemd import PROJECT, why_not
 from tests.support.store.valkey import PASSWORD, need_server
 
-pytestmark = [pytest.mark.root, pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.long, pytest.mark.timeout(1200), IGNORE_RESET]
 
 FIRST_HOSTS = ("gpu-1", "gpu-2", "gpu-3")
 REPLACEMENT, LAST_RESORT = "gpu-4", "gpu-5"

@@ -83,12 +83,17 @@ def find_named_url(record: GatewayRecord) -> str:
 
 def choose_name(certificate: str, address: str) -> str:
     """Return a name for which the certificate is valid: `address` if possible. Raises ValueError."""
+    names = list_names(certificate)
+    return address if address in names or not names else names[0].replace("*", "gateway")
+
+
+def list_names(certificate: str) -> list[str]:
+    """Raises ValueError."""
     from cryptography import x509  # slow to import
 
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     try:
         listed = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        names = [*listed.get_values_for_type(x509.DNSName), *map(str, listed.get_values_for_type(x509.IPAddress))]
+        return [*listed.get_values_for_type(x509.DNSName), *map(str, listed.get_values_for_type(x509.IPAddress))]
     except x509.ExtensionNotFound:
-        names = [str(part.value) for part in parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
-    return address if address in names or not names else names[0].replace("*", "gateway")
+        return [str(part.value) for part in parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]

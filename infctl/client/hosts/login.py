@@ -34,9 +34,11 @@ async def log_in(token: Token, context: str) -> str:
     context = context or cluster.name
     folder = _folder_of(context)
     old = read_state(folder)
-    if old and (old.name != token.name or (folder / "ca.pem").read_text() != ca):
+    is_same_cluster = old is not None and (folder / "ca.pem").read_text() == ca
+    is_gone = old is not None and not is_same_cluster and old.cluster.controls == [control]  # a new one is there
+    if old and (old.name != token.name or not is_same_cluster):
         old = None
-    if old is None and context in load_contexts().contexts:
+    if old is None and not is_gone and context in load_contexts().contexts:
         raise Conflict(f"you already have a context {context}", hint="choose another name with --context")
     # A new secret gives a new CN, so that the certificate of a removed login stays useless.
     secret = old.secret if old and old.unfinished else secrets.token_hex(32)

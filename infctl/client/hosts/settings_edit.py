@@ -11,12 +11,12 @@ from typing import Any, Literal, Union, get_args, get_origin
 
 from msgspec.structs import replace
 
+from infctl.client.api.gateway_tls import list_names
 from infctl.config.daemons.gateway import GatewayConfig
 from infctl.config.daemons.node import NodeConfig
 from infctl.config.validation.check import Part, nearest
 from infctl.config.validation.yaml_source import parse
 from infctl.domain.errors import UsageError
-from infctl.ports.request_store import RequestStoreAddress
 from infctl.store.records.settings import GATEWAY, NODE, Settings
 
 SCHEMAS: dict[str, type[Part]] = {GATEWAY: GatewayConfig, NODE: NodeConfig}
@@ -79,11 +79,8 @@ def _list_types(kind: Any) -> dict[str, Any]:
 def parse_value(key: str, text: str) -> Any:
     """Read a daemon's value as its key needs it. The hosts validate it. Raises UsageError or ConfigError."""
     kind = find_type(key)
-    if key == "gateway.requestStore.url":  # now, because a password in it must not be stored
-        try:
-            RequestStoreAddress.parse(text)
-        except ValueError as error:
-            raise UsageError(f"{key}: {error}") from None
+    if "@" in text.partition("://")[2]:  # now, because a password must not be stored as a value
+        raise UsageError(f"{key}: viewers can read this URL, so it takes no credentials", hint="use a key for a file")
     if kind is str or get_origin(kind) is Literal:
         return text
     if get_origin(kind) is list and not text.startswith("["):
@@ -107,7 +104,20 @@ def edit(old: Settings, changes: Mapping[str, Any]) -> Settings:
             new = replace(new, daemons={**new.daemons, daemon: after})
     if sum(len(text) for part in new.daemons.values() for text in part.files.values()) > MAX_FILES_BYTES:
         raise UsageError(f"the files exceed {MAX_FILES_BYTES >> 10} KiB", hint="put large ones on the hosts yourself")
+    if "tls.cert" in new.of(GATEWAY).files and {"gatewayNames", "gateway.tls.cert"} & changes.keys():
+        _check_names(new.of(GATEWAY).files["tls.cert"], new.gateway_names)
     return old if new == old else replace(new, id=secrets.token_hex(4))
+
+
+def _check_names(certificate: str, wanted: list[str]) -> None:
+    """The hosts would serve a certificate for another name, and every client would refuse it."""
+    try:
+        names = [name.lower() for name in list_names(certificate)]
+    except ValueError:
+        raise UsageError("gateway.tls.cert is not a PEM certificate") from None
+    if wanted and not any(name in names or f"*.{name.partition('.')[2]}" in names for name in wanted):
+        message = f"the certificate is for {', '.join(names) or 'no name'}, and not for {', '.join(wanted)}"
+        raise UsageError(message, hint="use another certificate, or add its name to gatewayNames")
 
 
 def list_values(settings: Settings) -> dict[str, Any]:

@@ -41,6 +41,7 @@ from infctl.client.hosts.settings_edit import CLUSTER_KEYS
 from infctl.client.hosts.settings_rollout import change_settings
 from infctl.client.hosts.state import FOLDER, STATE_FILE, ClusterInfo, HostState, digest_of, read_state, require_state
 from infctl.client.hosts.tokens import Token, create_token
+from infctl.client.hosts.upgrade import OLD_UNITS
 from infctl.client.local.containers import remove_containers
 from infctl.client.local.processes import read_engine_processes, send, wait_gone
 from infctl.client.ops import auth_certs
@@ -251,5 +252,5 @@ async def leave(state: HostState) -> None:
         remove_context(state.cluster.name, Path(state.contexts_file))
     for folder in folders:
         shutil.rmtree(folder, ignore_errors=True)
-    for path in (*preflight.list_files(state), *FOLDER.glob("*.cluster.yaml"), FOLDER / STATE_FILE):
+    for path in (*preflight.list_files(state), *FOLDER.glob("*.cluster.yaml"), OLD_UNITS, FOLDER / STATE_FILE):
         path.unlink(missing_ok=True)

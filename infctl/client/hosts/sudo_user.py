@@ -42,8 +42,7 @@ async def log_in(state: HostState, python: Path, on_progress: Callable[[str], No
         on_progress(f"{user} is logged in as the admin {name}")
     except InfctlError as error:
         on_progress(f"warning: {user} is not logged in: {error.message}")
-        on_progress(
-            f"use sudo infctl, or: sudo infctl cluster token new admin --name {name} | infctl login --token-file -"
-        )
+        new_token = f"sudo infctl cluster token new admin --name {name}"
+        on_progress(f"use sudo infctl, or: {new_token} | infctl login --context NAME --token-file -")
     finally:
         await registry.aclose()

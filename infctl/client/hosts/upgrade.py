@@ -7,6 +7,7 @@ one fails, all get their old units back.
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Callable
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from infctl.config.replace_file import replace_file
 from infctl.domain.errors import Conflict, InfctlError, NodeUnreachable, StoreError, StoreUnavailable
 from infctl.ports.store import Compare, Put
 
+OLD_UNITS = FOLDER / "units-before-upgrade.json"  # so that a second run can still go back
 _ETCD_TURN_SECONDS = 900.0  # longer than the wait for a turn, a download, a restart and going back
 
 
@@ -77,8 +79,11 @@ async def _check_controls(state: HostState) -> None:
 async def _replace_services(
     state: HostState, services: list[str], python: Path, on_progress: Callable[[str], None], *, force: bool
 ) -> None:
-    old_units = {path: path.read_text() for path in map(units.path_of, services) if path.exists()}
-    restarted = []
+    was_interrupted = OLD_UNITS.exists()
+    if not was_interrupted:
+        texts = {service: units.path_of(service).read_text() for service in services if units.path_of(service).exists()}
+        replace_file(OLD_UNITS, json.dumps(texts), mode=0o600)
+    restarted = list(services) if was_interrupted else []
     try:
         await units.write_units(state, python, force=force)
         for service in services:
@@ -87,12 +92,14 @@ async def _replace_services(
             await units.restart(service)
     except InfctlError:
         on_progress("going back to the old units")
-        for path, text in old_units.items():
-            replace_file(path, text)
+        for service, text in json.loads(OLD_UNITS.read_text()).items():
+            replace_file(units.path_of(service), text)
         await units.run("systemctl", "daemon-reload")
-        for service in reversed(restarted):
+        for service in reversed(dict.fromkeys(restarted)):
             with contextlib.suppress(InfctlError):
                 await units.restart(service)
+        OLD_UNITS.unlink()
         raise
+    OLD_UNITS.unlink()
     if await units.is_active(units.NODED):
         await etcd_member.retry("find the node", lambda: preflight.check_registered(state), "see infctl doctor")

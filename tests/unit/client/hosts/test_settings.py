@@ -11,6 +11,7 @@ from infctl.domain.errors import ConfigError, InfctlError
 from infctl.store.records.access import HostReport, Identity
 from infctl.store.records.settings import Settings
 from infctl.view.doctor.settings_checks import check_settings
+from tests.support.network.certs import Authority
 
 FIRST = Settings(id="first", gateway_names=[], certificate_seconds=90 * 86400.0, snapshot_seconds=12 * 3600.0)
 
@@ -74,6 +75,13 @@ def test_a_file_is_stored_and_never_shown(tmp_path):
     second = change(first, f"node.hub.tokenFile=@{tmp_path}/token")
     assert describe_changes(first, second) == ["node.hub.tokenFile: (file) -> (file)"]
     assert edit(second, {"node.hub.tokenFile": None}).of("node").files == {}
+
+
+def test_a_certificate_must_be_for_one_of_the_names(tmp_path):
+    assignment = f"gateway.tls.cert=@{Authority(tmp_path).issue('llm', host='DNS:*.example.com')}"
+    settings = change(FIRST, assignment, "gatewayNames=10.0.0.9,llm.example.com")
+    with pytest.raises(InfctlError, match=r"not for a\.b\.example\.com"):
+        change(settings, "gatewayNames=a.b.example.com")
 
 
 def test_a_change_for_the_gateways_leaves_the_nodes_alone():
