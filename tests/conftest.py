@@ -35,8 +35,9 @@ def pytest_collection_modifyitems(items):
             if item.path.parent.name == "conformance" and item.path.stem in ENGINE_ONLY:
                 item.add_marker(pytest.mark.long)
         elif item.get_closest_marker("root"):
-            # A cluster's life takes about as long as the other root tests, some of which share the default ports.
-            item.add_marker(pytest.mark.xdist_group("life" if item.path.stem == "test_cluster_life" else "root"))
+            # These two take minutes and have their own networks. Some of the others share the default ports.
+            is_apart = item.path.stem in ("test_cluster_life", "test_cluster_settings")
+            item.add_marker(pytest.mark.xdist_group(item.path.stem if is_apart else "root"))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -26,6 +26,7 @@ SHARDS = {
     "rollouts-sglang": ("faults/rollouts/*.py::test_a_rollout_of_arguments_on_sglang", "faults/sglang/test_bad_*"),
     "rollouts": ("faults/rollouts", "faults/controller"),
     "nodes": ("faults/node", "faults/gpu"),
+    "first-month": ("root/test_first_month.py", "root/test_new_host.py"),
     "serve": ("faults/test_*.py", "root"),
     "parity-recovery": ("parity/test_recovery.py",),
     "parity": ("parity",),
