@@ -107,11 +107,12 @@ async def _run(
     async def run(gateway: Gateway | Supervisor) -> None:
         feed_watchdog(notify, alarm=parent is not None)
         reloading = _follow_sighup(arguments, gateway, notify)
-        checking = asyncio.create_task(_check_next_start(arguments, gateway))
+        checking = asyncio.create_task(_check_next_start(arguments, gateway)) if parent is not None else None
         try:
             await run_service(gateway, _serve(gateway, notify, restarting, kept), reloading, asyncio.Event(), notify)
         finally:
-            checking.cancel()
+            if checking is not None:
+                checking.cancel()
 
     if settings.workers > 1:
         await run(Supervisor(settings))
@@ -164,7 +165,7 @@ async def _notify_ready(has_table: asyncio.Event, notify: Notifier) -> None:
 
 
 async def _check_next_start(arguments: argparse.Namespace, gateway: Gateway | Supervisor) -> None:
-    """Keep trying the files that a start needs. Only this process has the service's user and sandbox."""
+    """Keep trying the files that the unit's next start needs. Only this process has the service's user and sandbox."""
     from infctl_daemon.gateway.check_config import find_start_problem
 
     while True:

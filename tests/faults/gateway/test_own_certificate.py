@@ -36,7 +36,8 @@ async def test_chat_follows_a_renewal_and_doctor_sees_a_lost_key(tmp_path: Path,
     cert = company.issue("llm", host="DNS:llm.example.com")
     config = tmp_path / "gateway.yaml"
     config.write_text(f"workers: {workers}\ntls: {{cert: {cert}, key: {cert.with_suffix('.key')}}}\n")
-    gateway = [str(BIN / "infctl-gateway"), "--config", str(config)]
+    as_in_unit = ["env", f"INFCTL_HANDOVER_SOCKET={tmp_path}/gateway.sock"]
+    gateway = [*as_in_unit, str(BIN / "infctl-gateway"), "--config", str(config)]
     async with running(tmp_path, ["a"], tp=1, gateway=gateway) as cluster:
 
         async def is_published() -> bool:
