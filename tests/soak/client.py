@@ -39,6 +39,15 @@ class ClientContext:
     references: dict[tuple[str, bool], Answer] = field(default_factory=dict)  # by case, and whether it is streamed
 
 
+def _is_keep_alive(body: dict[str, Any], earlier: list[dict[str, Any]]) -> bool:
+    if body.get("type") == "response.in_progress":
+        return bool(earlier) and body["sequence_number"] == earlier[-1].get("sequence_number")
+    (choice, *_) = body.get("choices") or [None]
+    if choice is None or choice["finish_reason"]:
+        return body.get("type") == "ping"
+    return not (choice.get("text") or any(choice.get("delta", {}).values()) or choice.get("hidden_states"))
+
+
 def _set_error(exchange: Exchange, body: dict[str, Any]) -> None:
     error = body.get("error") or body
     exchange.error = error["code"]
@@ -194,6 +203,8 @@ class Client:
         reader = Reader()
         async for data in response.content.iter_any():
             for event in reader.feed(data):
+                if event.body and not event.mark and _is_keep_alive(event.body, exchange.bodies):
+                    continue  # it must not hide a pause
                 self._note_event(exchange)
                 if event.body is None:
                     exchange.is_complete = True

@@ -20,11 +20,12 @@ from tests.soak.pauses import measure_outage, measure_pause
 from tests.soak.report import Report
 from tests.soak.schedule import Kind
 from tests.soak.settings import GATEWAYS
-from tests.soak.timeline import Exchange, Span
+from tests.soak.timeline import Exchange, Span, Timeline
 from tests.soak.verdict import find_allowance
 
 POLL_SECONDS = 0.5  # well below the first restart delay, so that no outage is missed
 EVIDENCE_SECONDS = 3.0  # for the logs to catch up with what a client saw
+BURST_SECONDS = 0.1  # an overload's clients send their first requests at once
 
 
 def _is_running(launch: GroupState) -> bool:
@@ -131,7 +132,7 @@ class Judge:
             return
         outcome = f"{exchange.error}: {exchange.message}"
         if allowance := find_allowance(exchange, self._timeline):
-            report.errors[allowance] += 1
+            report.errors[allowance] += not _is_overload_itself(exchange, self._timeline)
             report.log(f"allowed ({allowance.name}): {self._describe(exchange, outcome)}", is_printed=False)
         else:
             self._add_problem(exchange, outcome)
@@ -150,3 +151,10 @@ class Judge:
         evidence = asdict(exchange) | {"gateway_log": self._log_lines.get(exchange.request_id, [])}
         file.write_text(json.dumps(evidence))
         self._report.add_problem(f"{self._describe(exchange, outcome)}; see {file.name}")
+
+
+def _is_overload_itself(exchange: Exchange, timeline: Timeline) -> bool:
+    """Its first requests have crashed the engine that ran them. They are the fault, and no share of the traffic."""
+    bursts = timeline.find([Kind.OVERLOAD], exchange, [exchange.pool])
+    is_in_burst = any(0 <= exchange.start - burst.start < BURST_SECONDS for burst in bursts)
+    return is_in_burst and "may have crashed" in exchange.message
