@@ -119,10 +119,10 @@ async def test_this_host_is_read_without_etcd(etc: Path) -> None:
 
 async def test_only_an_operators_token_reads_them(etc: Path, tmp_path: Path) -> None:
     async with serving(tmp_path, token_file=etc / "tokens") as daemon:
-        statuses = [(await ask(f"{daemon.url}/v1/bundle", token))[0] for token in ("", VIEWER, OPERATOR)]
+        statuses = [(await ask(f"{daemon.url}/v1/host-bundle", token))[0] for token in ("", VIEWER, OPERATOR)]
         assert statuses == [401, 403, 200]
     async with serving(tmp_path) as daemon:
-        assert (await ask(f"{daemon.url}/v1/bundle", OPERATOR))[0] == 403, "any user of the host can ask this one"
+        assert (await ask(f"{daemon.url}/v1/host-bundle", OPERATOR))[0] == 403, "any user of the host can ask this one"
 
 
 def test_a_journal_that_cannot_be_read_is_named(etc: Path, tmp_path: Path) -> None:

@@ -277,12 +277,19 @@ SESSIONS: dict[str, str] = {
         ! cluster token new operator""",
     "cluster.token.ls": "cluster token ls -o json",
     "cluster.token.revoke": "cluster token revoke 3f2a",
+    "cluster.config.show": "cluster config show",
+    "cluster.config.diff": "cluster config diff",
+    "cluster.config.set": """
+        cluster config set gateway.worker=2
+        cluster config set node.hub.tokenFile=secret""",
+    "cluster.config.unset": "cluster config unset gateway.listen",
     # These would change this machine, so only tests/root runs them.
     "cluster.init": "cluster init --dry-run --address 0.0.0.0",
     "cluster.join": "cluster join",
     "cluster.restore": "cluster restore a b",
     "cluster.snapshot": "cluster snapshot now",
     "cluster.leave": "cluster leave now",
+    "cluster.upgrade": "cluster upgrade now",
     "cluster.agent": "cluster agent now",
     "config.get-contexts": """
         config get-contexts

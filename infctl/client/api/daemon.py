@@ -71,7 +71,7 @@ class DaemonApi(ReadApi):
 
     async def host_files(self) -> HostFiles:
         """Return the host's settings and journals. Release 0.4.0 responds with 404."""
-        return await self.fetch("/v1/bundle", HostFiles)
+        return await self.fetch("/v1/host-bundle", HostFiles)
 
     async def bundle(self, incident: str) -> AsyncIterator[bytes]:
         """Yield an incident's tar.gz in chunks."""

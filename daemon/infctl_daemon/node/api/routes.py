@@ -66,7 +66,7 @@ class ReadApiRoutes:
             "/v1/groups/{group}/launches": self.launches,
             "/metrics": self.metrics,
             "/v1/targets": self.targets,
-            "/v1/bundle": self.bundle,
+            "/v1/host-bundle": self.bundle,
             "/v1/gpus": self.gpus,
             "/v1/incidents": self._incidents.index,
             "/v1/incidents/{incident}": self._incidents.details,
@@ -96,7 +96,7 @@ class ReadApiRoutes:
             if request.can_read_body:
                 raise ApiError(413, "invalid_request", "this API takes no body")
             # log and bundle handlers take longer, and have their own deadlines
-            async with asyncio.timeout(None if request.path.endswith(("/log", "/bundle")) else DEADLINE):
+            async with asyncio.timeout(None if request.path.endswith(("/log", "bundle")) else DEADLINE):
                 return await handler(request)
         except ApiError as error:
             return error.response()
