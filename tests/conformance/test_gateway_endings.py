@@ -105,6 +105,8 @@ async def sides(launcher: Callable[..., Engine], tmp_path_factory) -> AsyncItera
         engine.client() as direct,
         httpx.AsyncClient(base_url=url, headers=direct.headers, timeout=60) as through,
     ):
+        # Two seconds after SGLang has refused a stream, its cleanup fails and closes that connection.
+        direct.headers["connection"] = "close"
         yield Side(direct, engine), Side(through, engine)
     await quiet(engine)
 
