@@ -26,6 +26,7 @@ from infctl.client.serve.arguments import read_arguments
 from infctl.client.serve.image import add_image
 from infctl.client.serve.instance import Instance
 from infctl.client.serve.plan import ServePlan, add_gateway_limits, add_kv_memory, add_kv_store, make_plan, port_of
+from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import UsageError
 
 HELP = """Serve a model on this machine: etcd, a node daemon, a gateway and one SGLang for each replica.
@@ -129,6 +130,9 @@ def serve(
             add_kv_store(plan.document, kv_store, dry_run=dry_run)
         if kv_in_memory:
             add_kv_memory(plan.document)
+        spec = plan.document["spec"]
+        if spec.get("kvStore") and value_of(spec["template"].get("engineArgs", ()), "--device") == "cpu":
+            plan.notes.append("SGLang needs CUDA for a KV store, so on the CPU it will probably fail to start")
         if gateway_limits:
             add_gateway_limits(plan, gateway_limits)
         for note in plan.notes:
