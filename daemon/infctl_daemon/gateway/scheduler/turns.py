@@ -16,6 +16,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 TICK_SECONDS = 0.25  # little beside a wait of many seconds; each try routes a long prompt
 WAIT_SHARE = 0.85  # of the longest wait; the rest is for errors in the estimates of prefill
+SPARE_PREFILLS = 5  # the least time for those errors; with three gateways, steps were up to 4.7 prefills late
 TIMEOUT_SHARE = 0.5  # of a request's own timeout; the rest is for its answer
 
 
@@ -56,7 +57,9 @@ class Turns:
         if not replicas:
             return set()
         rate = min(replica.expected_rate for replica in replicas)
-        max_wait = WAIT_SHARE * min(self.table.max_cache_wait(endpoint.pool) for endpoint in endpoints)
+        pool_limit = min(self.table.max_cache_wait(endpoint.pool) for endpoint in endpoints)
+        longest_prefill = max(stream.job.prompt_tokens for stream in streams) / rate
+        max_wait = min(WAIT_SHARE * pool_limit, max(pool_limit / 2, pool_limit - SPARE_PREFILLS * longest_prefill))
         live = (other for replica in replicas for other in self.conversations.known.list_live(replica.place, now))
         limits = {other.id: (other, max_wait) for other in live if other.is_open}
         for stream in streams:
