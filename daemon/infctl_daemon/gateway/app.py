@@ -96,10 +96,10 @@ class Gateway(Components):
     def _expects_routes(self) -> bool:
         return any(record.state == EndpointState.READY for record in self.table.records())
 
-    async def open(self, predecessor: Predecessor | None = None, kept: Sequence[socket.socket] = ()) -> None:
-        """Listen, on the predecessor's sockets or `kept` ones for clients. Raises Conflict if a port is taken."""
+    async def open(self, predecessor: Predecessor | None = None, kept_sockets: Sequence[socket.socket] = ()) -> None:
+        """Listen, on the predecessor's sockets or `kept_sockets` for clients. Raises Conflict if a port is taken."""
         addresses = {flag: address for flag, (_, address) in self._ports.items()}
-        await open_ports(addresses, predecessor, self.context.name, self._listen, self.set_drained, kept)
+        await open_ports(addresses, predecessor, self.context.name, self._listen, self.set_drained, kept_sockets)
         self._opened.set()
         log_listening(self.settings, self.context.url, self.context.admin)
 

@@ -101,16 +101,16 @@ async def open_ports(
     name: str,
     open_port: Callable[[str, Address, Sequence[socket.socket]], Awaitable[None]],
     set_drained: Callable[[bool], None],
-    kept: Sequence[socket.socket],
+    kept_sockets: Sequence[socket.socket],
 ) -> None:
-    """Open the port of each flag, on the predecessor's sockets or `kept` ones for clients. Raises Conflict."""
+    """Open the port of each flag, on the predecessor's sockets or `kept_sockets` for clients. Raises Conflict."""
     inherited = {}
     for flag, address in addresses.items():  # whatever may fail comes before the predecessor lets go
         if predecessor is not None and address.port in predecessor.ports:
             inherited[flag] = address
             _check_host(flag, address.host)
         else:
-            await open_port(flag, address, kept if flag == "--listen" else ())
+            await open_port(flag, address, kept_sockets if flag == "--listen" else ())
     if predecessor is not None:
         released, sockets = await predecessor.take(name, list(inherited.values()))
         set_drained(released.drained)

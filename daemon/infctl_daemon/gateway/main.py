@@ -47,17 +47,17 @@ def main(argv: Sequence[str] | None = None) -> int:
             args = args[1:]
     arguments = read_arguments(args)
     notify = Notifier.from_environment()
-    kept = kept_port.take_sockets()
-    if kept:
+    kept_sockets = kept_port.take_sockets()
+    if kept_sockets:
         notify.drop_sockets()
-    parent = fork(kept) if os.environ.get(HANDOVER_SOCKET) else None
+    parent = fork(kept_sockets) if os.environ.get(HANDOVER_SOCKET) else None
     # if the watchdog aborts us (SIGABRT), the log shows where the loop was stuck
     faulthandler.enable()
     logging.configure(arguments.log_level or "info")
     try:
         # uvloop costs about 10 % less CPU per token than asyncio's loop
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_run(arguments, notify, find_settings(arguments), parent, kept))
+            runner.run(_run(arguments, notify, find_settings(arguments), parent, kept_sockets))
     except InfctlError as error:
         return print_error(error)
     return 0
@@ -89,7 +89,7 @@ async def _run(
     notify: Notifier,
     settings: GatewaySettings,
     parent: int | None,
-    kept: list[socket.socket],
+    kept_sockets: list[socket.socket],
 ) -> None:
     """`parent` becomes readable when the unit's main process has exited."""
     loop = asyncio.get_running_loop()
@@ -109,7 +109,9 @@ async def _run(
         reloading = _follow_sighup(arguments, gateway, notify)
         checking = asyncio.create_task(_check_next_start(arguments, gateway)) if parent is not None else None
         try:
-            await run_service(gateway, _serve(gateway, notify, restarting, kept), reloading, asyncio.Event(), notify)
+            await run_service(
+                gateway, _serve(gateway, notify, restarting, kept_sockets), reloading, asyncio.Event(), notify
+            )
         finally:
             if checking is not None:
                 checking.cancel()
@@ -122,18 +124,18 @@ async def _run(
 
 
 async def _serve(
-    gateway: Gateway | Supervisor, notify: Notifier, restarting: asyncio.Event, kept: list[socket.socket]
+    gateway: Gateway | Supervisor, notify: Notifier, restarting: asyncio.Event, kept_sockets: list[socket.socket]
 ) -> None:
     """Open the ports and serve. Return once a restart is over or past its deadline. Raises Conflict and NotReady."""
     settings = gateway.settings
     predecessor = await handover.Predecessor.find(settings.handover_socket) if settings.replace else None
     if predecessor is not None:
-        kept_port.close(kept)  # it has them too
-        kept = []
+        kept_port.close(kept_sockets)  # it has them too
+        kept_sockets = []
         await gateway.warm_up(predecessor.routable)
-    elif kept and (kept := kept_port.select(kept, *settings.listen)):
+    elif kept_sockets and (kept_sockets := kept_port.select(kept_sockets, *settings.listen)):
         await gateway.warm_up(0)
-    await gateway.open(predecessor, kept)
+    await gateway.open(predecessor, kept_sockets)
     if not settings.share_port:  # on a shared port, the other gateways can take new connections at once
         notify.keep_sockets(gateway.list_client_descriptors())
     server = handover.listen(settings.handover_socket)

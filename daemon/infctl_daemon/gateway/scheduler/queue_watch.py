@@ -101,10 +101,11 @@ class QueueWatch(StreamObserver):
         timeout = patience.timeout(self.context.now())
         limit = self._limit_wait(model, timeout)
         seconds_each = self._estimate_wait(QueueKey(model), tenant, patience) / len(waiting)
-        kept = 0
+        requests_ahead = 0
         for stream in waiting[:-1]:
-            if _age_of(stream) + kept * seconds_each <= limit or not self.slot_queue.refuse(stream, _explain(timeout)):
-                kept += 1
+            starts_in_time = _age_of(stream) + requests_ahead * seconds_each <= limit
+            if starts_in_time or not self.slot_queue.refuse(stream, _explain(timeout)):
+                requests_ahead += 1
 
     def _estimate_wait(self, key: QueueKey, tenant: Tenant, patience: Patience) -> float:
         """Return 0 until a stream has finished. At the start of a burst, fewer are running than the pool can run."""

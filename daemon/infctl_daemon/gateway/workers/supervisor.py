@@ -156,13 +156,15 @@ class Supervisor:
         self._may_start.set()
         await self._wait_until(lambda: self._count_at(Stage.WARM) == self.settings.workers)
 
-    async def open(self, predecessor: Predecessor | None = None, kept: Sequence[socket.socket] = ()) -> None:
+    async def open(self, predecessor: Predecessor | None = None, kept_sockets: Sequence[socket.socket] = ()) -> None:
         """As `Gateway.open`."""
         await self.warm_up(self._routable)
         if not self.settings.peer[1]:  # the workers bind it, but too late for the predecessor to keep serving
             for sock in bind(self.settings.peer, "--peer"):
                 sock.close()
-        await open_ports(self._addresses, predecessor, self.settings.name, self._listen, self._set_drained, kept)
+        await open_ports(
+            self._addresses, predecessor, self.settings.name, self._listen, self._set_drained, kept_sockets
+        )
         self._is_listening = True
         for number in self._workers:
             self._open_worker(number)

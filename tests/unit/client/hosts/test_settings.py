@@ -62,8 +62,8 @@ def test_a_value_is_read_as_its_key_needs_it(key, text, value):
 def test_a_mistake_is_explained_without_a_secret(key, text, message):
     with pytest.raises(InfctlError) as caught:
         parse_setting(key, text)
-    said = f"{caught.value.message} {caught.value.hint}"
-    assert message in said and "hf_secret" not in said
+    error_text = f"{caught.value.message} {caught.value.hint}"
+    assert message in error_text and "hf_secret" not in error_text
 
 
 def test_a_file_is_stored_and_never_shown(tmp_path):
