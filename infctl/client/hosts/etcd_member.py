@@ -128,7 +128,7 @@ def has_data() -> bool:
 
 
 async def stop() -> None:
-    if (units.UNITS / f"{UNIT}.service").exists():
+    if units.path_of(UNIT).exists():
         await units.run("systemctl", "disable", "--now", UNIT)
 
 

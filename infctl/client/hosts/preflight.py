@@ -71,7 +71,7 @@ async def check_host(state: HostState, warn: Callable[[str], None]) -> None:
 
 
 async def _check_unused(state: HostState) -> None:
-    paths = [*list_files(state), *(units.UNITS / f"{unit}.service" for unit in units.list_daemons(state))]
+    paths = [*list_files(state), *(units.path_of(unit) for unit in units.list_daemons(state))]
     if state.is_control:
         paths += [units.UNITS / "etcd.service", etcd_member.DATA]
         if await units.run("systemctl", "is-active", etcd_member.UNIT, check=False):

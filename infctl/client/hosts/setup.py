@@ -230,7 +230,7 @@ async def leave(state: HostState) -> None:
     state.unfinished = "leave"
     state.save()
     for unit in (units.AGENT, *units.list_daemons(state), *([etcd_member.UNIT] if state.is_control else [])):
-        if (path := units.UNITS / f"{unit}.service").exists():
+        if (path := units.path_of(unit)).exists():
             await units.run("systemctl", "disable", "--now", unit)
             path.unlink()
     await units.run("systemctl", "daemon-reload")

@@ -147,7 +147,7 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
         check_cluster(snapshot)
     elif not (DATA / _DATABASE).exists():
         raise ConfigError("this host has no etcd data", hint=f"name a snapshot, for example from {SNAPSHOTS}")
-    is_new_machine = not (units.UNITS / f"{units.AGENT}.service").exists()
+    is_new_machine = not units.path_of(units.AGENT).exists()
     if is_new_machine:  # its copy may be older than the snapshot
         ACCESS_FILE.unlink(missing_ok=True)
     access = json.loads(ACCESS_FILE.read_bytes()) if ACCESS_FILE.exists() else None

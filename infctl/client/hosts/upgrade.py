@@ -96,8 +96,10 @@ async def _replace_services(
             replace_file(units.path_of(service), text)
         await units.run("systemctl", "daemon-reload")
         for service in reversed(dict.fromkeys(restarted)):
-            with contextlib.suppress(InfctlError):
+            try:
                 await units.restart(service)
+            except InfctlError as error:
+                on_progress(f"warning: the old version is not back: {error.message}")
         OLD_UNITS.unlink()
         raise
     OLD_UNITS.unlink()
