@@ -16,6 +16,7 @@ from enum import Enum, IntEnum, auto
 RECOVERY_ROUND_SECONDS = 0.6
 MOVE_ROUND_SECONDS = 0.25
 TAIL_SECONDS = 0.1  # of prefill; one more slice would take about as long as it saves
+MAX_TAIL_SHARE = 0.1  # of the context, so that a switch stays short even if the target is slower than measured
 MIN_TAIL_TOKENS = 64  # caches keep whole pages, so no slice can make a tail reliably shorter
 MAX_CATCH_UPS = 2  # slices that reached the end; a source that is still ahead after them would stay ahead
 MIN_SLICE_TOKENS = 256  # below this, the fixed cost of a prefill step dominates
@@ -123,7 +124,8 @@ def _count_room(source: Source, current: Round) -> int:
 def _has_short_tail(context: Context, rate: float) -> bool:
     """Only the target's own answer counts, because the prefix index may be wrong."""
     tail = context.tokens - context.confirmed
-    return tail <= max(MIN_TAIL_TOKENS, TAIL_SECONDS * rate) or context.catch_ups >= MAX_CATCH_UPS
+    longest = min(TAIL_SECONDS * rate, MAX_TAIL_SHARE * context.tokens)
+    return tail <= max(MIN_TAIL_TOKENS, longest) or context.catch_ups >= MAX_CATCH_UPS
 
 
 def _should_stay(context: Context, backlog: int, rate: float) -> bool:

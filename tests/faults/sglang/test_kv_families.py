@@ -5,7 +5,6 @@ import contextlib
 import json
 import re
 import subprocess
-import sys
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -30,13 +29,6 @@ FLAGS = ("--max-mamba-cache-size", "64", "--chunked-prefill-size", "512")
 PROMPT_TOKENS = 650
 KILL_AT = 2000
 OUTPUT_TOKENS = 2600
-# A move may leave 0.1 s of prefill for its switch. For these tiny models, that can be most of the context.
-GATEWAY = """
-from infctl.domain.routing import slices
-from infctl_daemon.gateway.main import main
-slices.TAIL_SECONDS = 0.0
-raise SystemExit(main())
-"""
 
 
 @contextlib.asynccontextmanager
@@ -53,9 +45,7 @@ async def serve_family(folder, family, pool):
     spec = {"engine": "sglang", "python": engine.python, "modelPath": str(model), "maxRunning": 4, "tp": 1}
     spec["contextLength"] = 4000
     spec |= {"health": {"warmup": False}, "restart": {"firstDelaySeconds": 500, "maxDelaySeconds": 500}}
-    programs = lenient_timers(folder)
-    programs["gateway"] = (sys.executable, "-c", GATEWAY, *programs["gateway"][1:])
-    async with running(folder, (), **programs) as cluster:
+    async with running(folder, (), **lenient_timers(folder)) as cluster:
         for core, group in enumerate("ab"):
             own_env = engine.env | env | {"SGLANG_CPU_OMP_THREADS_BIND": str(core)}
             await cluster.apply_groups([group], sim=(*engine.args, *FLAGS), env=own_env, pool=pool, **spec)
