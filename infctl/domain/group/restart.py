@@ -15,7 +15,8 @@ from infctl.domain.causes import Recovery, traits
 LONGEST_LOAD = 8  # load deadlines, however well the load advances
 FIRST_RETRY = 15.0  # two tries fall within a minute, in which most late mounts and networks come up
 MAX_RETRY = 300.0  # for a spec that has never served: at most 12 wasted loads an hour
-MAX_SERVED_RETRY = FIRST_RETRY  # a longer wait adds to the outage once its cause is gone, and spares only idle GPUs
+# Any wait adds to the outage once its cause is gone. This one lets the controller see the failure, and act on it.
+MAX_SERVED_RETRY = 5.0
 
 
 @dataclass(frozen=True, slots=True)
