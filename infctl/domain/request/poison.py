@@ -33,6 +33,10 @@ class Suspect:
     group: str = ""
     rivals: int = 0
 
+    @property
+    def is_one_of_many(self) -> bool:
+        return self.rivals > MAX_RIVALS
+
     def has_passed(self, tokens: int) -> bool:
         """Check whether an answer of this length has got past the place of the last crash."""
         return tokens >= self.tokens + PROOF_TOKENS
@@ -80,7 +84,7 @@ def add_crash(before: Suspect, launch: str, group: str, *, generated: int, token
 
 def is_poison(suspect: Suspect, refused: int) -> bool:
     """Check whether a request stands out as the cause of its last crash, after which so many were `refused`."""
-    is_doubtful = suspect.marks == MARKS_FOR_REFUSAL and suspect.rivals > MAX_RIVALS
+    is_doubtful = suspect.marks == MARKS_FOR_REFUSAL and suspect.is_one_of_many
     return suspect.marks >= MARKS_FOR_REFUSAL and refused == 1 and not is_doubtful
 
 

@@ -41,7 +41,11 @@ async def test_poison_request_fails_alone(tmp_path: Path) -> None:
             for number, stream in enumerate(streams)
         ]
         await until(lambda: all(len(s.ids) >= 5 for s in streams), 30, "every stream runs")
-        guilty = await watch(cluster.url, BAD_REQUEST, timeout=200)
+        first_try = await watch(cluster.url, BAD_REQUEST, timeout=200)
+        assert first_try.error["retryable"] and len(await cluster.faults()) == 1
+        await cluster.healthy("a", "b")
+        await until(routes, 30, "the group is back")
+        guilty = await watch(other, BAD_REQUEST, timeout=200)
         await asyncio.gather(*innocent)
         faults = await cluster.faults()
         await cluster.healthy("a", "b")
@@ -107,6 +111,23 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         cleared = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
         await wait_for_crashes(cluster, 3)
         cleared.cancel()
+
+
+@pytest.mark.simulated
+async def test_poison_that_is_sent_once_costs_a_busy_pool_one_engine(tmp_path):
+    """As without infctl."""
+    groups = "a", "b", "c"
+    async with running(tmp_path, groups, tp=1, sim=SIM) as cluster:
+        streams = {group: Seen() for group in groups}
+        requests = (watch(cluster.url, body(tokens=80), seen, group=group) for group, seen in streams.items())
+        innocent = asyncio.gather(*requests)
+        await until(lambda: all(len(seen.ids) >= 5 for seen in streams.values()), 30, "every group is busy")
+        guilty = await watch(cluster.url, BAD_REQUEST, timeout=200)
+        assert (guilty.error["type"], guilty.error["retryable"]) == ("unavailable", True)
+        assert "was not sent again" in guilty.error["message"]
+        assert [seen.error for seen in await innocent] == [None] * 3
+        await cluster.healthy(*groups)
+        assert len(await cluster.faults()) == 1
 
 
 @pytest.mark.simulated

@@ -24,7 +24,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
 BARRED = "it may have crashed an engine, so it does not go to the last ready group"
-NOT_REPLAYED = "it may have crashed the only replica, so it was not sent again"
+NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
 
 
 @dataclass(eq=False)
@@ -91,9 +91,20 @@ class Suspects(StreamObserver):
             log.error("stream.poison", stream=stream.id, why=why)
         if (refusal := self.find_refusal(stream)) is not None:
             return ev.Condemned(f"{why}; {refusal.why}", refusal.is_proven)
-        if self.is_suspected(stream) and not self._has_several_groups(stream):
+        if self.is_suspected(stream) and not self._may_replay(stream):
             return ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
         return None
+
+    def _may_replay(self, stream: Stream) -> bool:
+        """Its client may never send it again, and then a replay is the only cause of a second crash."""
+        if not self._has_several_groups(stream):
+            return False
+        suspect = self.evidence[stream]
+        if stream.tokens or suspect.is_one_of_many:  # a retry would lose its output, or the load is a likelier cause
+            return True
+        ready = {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
+        idle = ready.difference(self.table.cluster_load.load, suspect.launches)
+        return bool(idle)
 
     # routing
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
@@ -105,10 +116,13 @@ class Suspects(StreamObserver):
         """Keep suspects from the oldest ready launch. All gateways choose the same, so it outlasts any of them."""
         if not (self.is_suspected(stream) and self._has_several_groups(stream)):
             return ()
+        endpoints = self._list_endpoints(stream)
+        return [min(endpoints, key=self._order_by_age).launch] if endpoints else ()
+
+    def _list_endpoints(self, stream: Stream) -> list[Endpoint]:
         role = self._find_role(stream)
         of_model = (endpoint for endpoint in self.table.endpoints() if endpoint.model == stream.job.request.model)
-        endpoints = [endpoint for endpoint in of_model if role in ("", endpoint.role)]
-        return [min(endpoints, key=self._order_by_age).launch] if endpoints else ()
+        return [endpoint for endpoint in of_model if role in ("", endpoint.role)]
 
     def _order_by_age(self, endpoint: Endpoint) -> tuple[bool, str, str]:
         generation = self.launches.generations.get(endpoint.group)

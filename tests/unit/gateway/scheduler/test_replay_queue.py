@@ -22,6 +22,7 @@ from infctl.store import stamp
 from infctl.store.records.cluster import FaultNotice
 from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.gateway.health.detector import FailureDetector
+from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.scheduler import crash_history
 from infctl_daemon.gateway.scheduler import replay_queue as module
 from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
@@ -42,7 +43,7 @@ class Gateway:
             SimpleNamespace(launch=f"{group}-1", group=group, model="m", role="unified", state=EndpointState.READY)
             for group in groups
         ]
-        table = Mock(endpoints=lambda: endpoints, cluster_load=SimpleNamespace(peer_load=PeerLoad()))
+        table = Mock(endpoints=lambda: endpoints, cluster_load=ClusterLoad())
         table.pools_of = lambda model: [SimpleNamespace(name="p")]
         launches = LaunchWatch(context=context(), table=table, store=Mock(), last_seen=Mock())
         launches.groups = {group: SimpleNamespace(pool="p", role="unified", template_hash="") for group in groups}
