@@ -30,7 +30,12 @@ SYNONYMS = {
     "contexts": "config get-contexts",
 }
 
-HELP = "Cluster manager for fleets of SGLang inference workers."
+HELP = """Cluster manager for fleets of SGLang inference workers.
+
+Start with `infctl demo`: it kills a simulated engine in mid-stream, and needs no GPU. Then serve a real model with
+`infctl serve MODEL`.
+
+A group is one SGLang engine; a pool is the groups that serve one model."""
 
 EPILOG = """\b
 Exit codes: infctl help exit-codes
@@ -79,9 +84,9 @@ def build() -> LazyGroup:
                 "migrate": _lazy_command("migrate", "Move running streams to another group."),
                 "cancel": _lazy_command("cancel", "Cancel running streams."),
                 "tools": _lazy_command("tools", "List tool executions, and resolve unknown outcomes."),
-                "models": _lazy_command("models", "Fetch weights ahead, or remove unused ones."),
+                "models": _lazy_command("models", "Download weights in advance, or remove unused ones."),
                 "kv": _lazy_command("kv", "Inspect, verify and clean the KV that groups share."),
-                "bump": _lazy_command("bump", "Fence a group's current launch, even if its daemon is down."),
+                "bump": _lazy_command("bump", "Take the streams off a group whose node hangs."),
                 "cordon": _lazy_command("cordon", "Block new launches on a node."),
                 "uncordon": _lazy_command("uncordon", "Allow new launches on a node again."),
             },
@@ -97,8 +102,8 @@ def build() -> LazyGroup:
                 "drill": _lazy_command("drill", "Inject a fault and verify the recovery guarantees."),
             },
             "Setup": {
-                "cluster": _lazy_command("cluster", "Set up a cluster under systemd, and keep it alive."),
-                "login": _lazy_command("login", "Get a context and a role with a token."),
+                "cluster": _lazy_command("cluster", "Set up, upgrade and back up a cluster under systemd."),
+                "login": _lazy_command("login", "Log in to a cluster with a token from its admin."),
                 "auth": _lazy_command("auth", "Manage etcd roles and gateway API keys."),
                 "config": _lazy_command("config", "List and switch cluster contexts."),
                 "completion": _lazy_command("completion", "Print a completion script for bash, zsh or fish."),

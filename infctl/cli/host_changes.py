@@ -21,9 +21,16 @@ from infctl.domain.errors import ConfigError, UsageError
 T = TypeVar("T")
 
 Name = Annotated[str, typer.Option("--name", metavar="NAME", help="The node's name; by default the host's.")]
-Address = Annotated[str, typer.Option("--address", metavar="IP", help="Where the other hosts reach this one.")]
+Address = Annotated[
+    str, typer.Option("--address", metavar="IP", help="The address at which the other hosts reach this one.")
+]
 Force = Annotated[
-    bool, typer.Option("--force", help="Overwrite edited units, and run the services from this installation, uncopied.")
+    bool,
+    typer.Option(
+        "--force",
+        help="Overwrite the systemd units of infctl-noded and infctl-gateway even if you edited them. Also run the "
+        "services from this installation, without copying it to /opt/infctl.",
+    ),
 ]
 
 

@@ -19,11 +19,12 @@ from infctl.client.query.wait import wait_for
 from infctl.view.explain.wait_condition import READY, WaitCondition
 from infctl.view.kinds import Kind
 
-HELP = """Fence a group's current launch, even if its node daemon is down.
+HELP = """Take the streams off a group whose node hangs. It works even if the node daemon is down.
 
-This registers a new generation. The launch ends immediately: its streams migrate to other groups in the pool, and the
-daemon restarts the group as soon as it can. With --fence-only, nothing is stopped and no stream migrates; the same
-launch receives new requests again once its daemon has re-registered it.
+This fences the group's current launch: it registers a new generation in etcd, so gateways treat the launch as ended.
+Its streams migrate to other groups in the pool at once, and the daemon restarts the group as soon as it can. With
+--fence-only, nothing is stopped and no stream migrates; the same launch receives new requests again once its daemon has
+re-registered it.
 
 \b
 Examples:

@@ -42,11 +42,11 @@ from infctl.domain.ids import check_name
 
 T = TypeVar("T")
 
-INIT = """Make this host a cluster.
+INIT = """Start a new cluster on this host.
 
-It gets etcd, a CA, roles, a node daemon and a gateway under systemd, and you get a context and a first API key. The
-command prints how to add hosts. It needs root, and can be run again after any failure, or with other flags.
-An installation in a home is copied to /opt/infctl.
+It sets up a CA, and runs etcd, a node daemon and a gateway under systemd. You get an admin's context and a first API
+key, and the command prints how to add hosts. It needs root, and can be run again after any failure, or with other
+flags. If infctl is installed in a home folder, it is copied to /opt/infctl, where the services can read it.
 
 \b
 Examples:
@@ -65,7 +65,7 @@ Examples:
 """
 STATUS = """Show members, quorum, certificates and snapshots.
 
-It exits with 3 if etcd has no quorum.
+It exits with 3 if etcd has no quorum, that is, if no majority of its members is up.
 
 \b
 Examples:
@@ -73,9 +73,9 @@ Examples:
 """
 UPGRADE = """Upgrade this host's services.
 
-Install the new version, and run its command with sudo: first on each control host, and then on the workers. It
-validates the configuration and restarts one service at a time. Engines and streams continue. If a service fails, all go
-back.
+Install the new version, and run this command with sudo: first on each control host, and then on the workers. It
+validates the configuration and restarts one service at a time. Engines and streams continue. If a service fails to
+start, all of this host's services go back to the old version.
 
 \b
 Examples:
@@ -116,7 +116,7 @@ def command() -> Any:
     }
     commands["token"] = ("Manage tokens for join and login.", cluster_token.command)
     commands["config"] = (cluster_config.SUMMARY, cluster_config.command)
-    summary = "Set up a cluster under systemd, and keep it alive."
+    summary = "Set up, upgrade and back up a cluster under systemd."
     return LazyGroup(
         "cluster", help=summary, synonyms={"create": "init", "reset": "leave"}, sections={"Commands": commands}
     )
@@ -142,13 +142,27 @@ def init(
     cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="The cluster's name.")] = "default",
     gateway_names: Annotated[
         list[str] | None,
-        typer.Option("--gateway-name", metavar="HOST", help="A further name or address of all gateways. Repeatable."),
+        typer.Option(
+            "--gateway-name",
+            metavar="HOST",
+            help="A name or address by which clients reach the gateways; it goes into their certificates. Repeatable.",
+        ),
     ] = None,
     lifetime: Annotated[
-        str, typer.Option("--certificate-lifetime", metavar="TIME", help="Hosts renew theirs after half of it.")
+        str,
+        typer.Option(
+            "--certificate-lifetime",
+            metavar="TIME",
+            help="Lifetime of the hosts' certificates, which are renewed halfway.",
+        ),
     ] = "90d",
     interval: Annotated[
-        str, typer.Option("--snapshot-interval", metavar="TIME", help="Each control host keeps five snapshots.")
+        str,
+        typer.Option(
+            "--snapshot-interval",
+            metavar="TIME",
+            help="Time between etcd snapshots. Each control host keeps the last five.",
+        ),
     ] = "12h",
     install_sglang: InstallSglang = False,
     dry_run: DryRun = False,
@@ -217,7 +231,10 @@ def upgrade(dry_run: DryRun = False, force: Force = False) -> None:
 def leave(
     confirm: Confirm = "",
     force: Annotated[
-        bool, typer.Option("--force", help="Leave even if the cluster still counts on this host.")
+        bool,
+        typer.Option(
+            "--force", help="Leave even if the host has not been deleted from the cluster, or the cluster is gone."
+        ),
     ] = False,
 ) -> None:
     state = require_state()

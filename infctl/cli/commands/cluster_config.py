@@ -45,7 +45,8 @@ KEY is gateway.KEY or node.KEY for a key of gateway.yaml or node.yaml, or else g
 snapshotInterval. Separate the entries of a list with commas. For a key that names a file, @FILE copies that file to the
 hosts that need it.
 
-One host after another validates the settings and restarts its services. At the first failure, all go back.
+One host after another validates the settings and restarts its services. If one fails, all hosts go back to
+the old settings.
 
 \b
 Examples:

@@ -25,7 +25,8 @@ from infctl.store.stamp import text_of
 
 NEW = """Print a new token. KIND is worker or control for a host, and viewer, operator or admin for a person.
 
-A token with --name works once, and only for that name. A person's needs one. A control token gives the CA's key.
+A token with --name works once, and only for that name. A token for a person needs --name. Guard a control token
+well: whoever joins with it gets the CA's key.
 
 \b
 Examples:
@@ -38,7 +39,7 @@ LIST = """List the tokens, without their secrets.
 Examples:
   infctl cluster token ls
 """
-REVOKE = """Revoke a token. Whoever has already joined with it stays; see `infctl delete`.
+REVOKE = """Revoke a token. Hosts and people that have used it keep their access until `infctl delete` removes them.
 
 \b
 Examples:

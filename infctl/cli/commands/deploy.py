@@ -35,11 +35,11 @@ from infctl.view.state.outages import serving_gateways
 HELP = """Create or change a model's pool in the current cluster, and wait until it serves.
 
 MODEL is a Hugging Face ID, or a folder on the nodes. The flags of `python -m sglang.launch_server` can follow, and
-replace those that the pool had. With --min 0 it gives up its GPUs while idle, and a request wakes it. Exit code 4:
-timed out, and the controller continues.
+replace those that the pool had. With --min 0 the pool gives up its GPUs while idle, and a request wakes it. Exit code
+4: the wait timed out, but the controller goes on starting the pool.
 
-Without --python or --image, a new pool uses the SGLang of another pool, or else that of `infctl cluster init
---install-sglang` on each node.
+Without --python or --image, a new pool runs the same SGLang as another pool. The first pool runs the one that
+`infctl cluster init --install-sglang` installed on each node.
 
 \b
 Examples:
@@ -59,37 +59,77 @@ def command() -> Any:
 def deploy(
     cluster_flags: ClusterFlags,
     words: Annotated[list[str] | None, typer.Argument(metavar="MODEL [SGLANG FLAGS]...", show_default=False)] = None,
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="The pool. Default: after the model.")] = "",
-    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=1, help="Number of groups.")] = None,
-    minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=0, help="Autoscaling's minimum.")] = None,
-    maximum: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
-    idle: Annotated[str, typer.Option("--idle", metavar="TIME", help="Scale down after this long. Default: 5m.")] = "",
-    min_stay: Annotated[
-        str, typer.Option("--min-stay", metavar="TIME", help="Keep the GPUs this long once awake.")
+    name: Annotated[
+        str, typer.Option("--name", metavar="NAME", help="Name of the pool. Default: derived from the model's.")
     ] = "",
-    engine: Annotated[str, typer.Option("--engine", metavar="sglang|sim", help="Default: sglang.")] = "",
-    python: Annotated[str, typer.Option("--python", metavar="PATH", help="The nodes' interpreter with SGLang.")] = "",
+    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=1, help="Number of groups.")] = None,
+    minimum: Annotated[
+        int | None, typer.Option("--min", metavar="N", min=0, help="Autoscale, with at least this many groups.")
+    ] = None,
+    maximum: Annotated[
+        int | None, typer.Option("--max", metavar="N", min=1, help="Autoscale, with at most this many groups.")
+    ] = None,
+    idle: Annotated[
+        str,
+        typer.Option("--idle", metavar="TIME", help="Remove a group that was not needed for this long. Default: 5m."),
+    ] = "",
+    min_stay: Annotated[
+        str,
+        typer.Option(
+            "--min-stay",
+            metavar="TIME",
+            help="With --min 0: keep the GPUs this long after waking, even if another pool waits for them.",
+        ),
+    ] = "",
+    engine: Annotated[
+        str,
+        typer.Option("--engine", metavar="sglang|sim", help="Real SGLang or the simulated engine. Default: sglang."),
+    ] = "",
+    python: Annotated[
+        str, typer.Option("--python", metavar="PATH", help="Path on the nodes of the Python that has SGLang.")
+    ] = "",
     image: Annotated[str, typer.Option("--image", metavar="NAME", help="Run SGLang from this container image.")] = "",
     mounts: Annotated[
-        list[str] | None, typer.Option("--mount", metavar="SRC[:DST][:rw]", help="Show a path to the image.")
+        list[str] | None,
+        typer.Option(
+            "--mount",
+            metavar="SRC[:DST][:rw]",
+            help="Mount a host path in the container; read-only without :rw. Repeatable.",
+        ),
     ] = None,
-    labels: Annotated[str, typer.Option("--selector", metavar="KEY=VALUE,...", help="Use only these nodes.")] = "",
+    labels: Annotated[
+        str,
+        typer.Option(
+            "--selector", metavar="KEY=VALUE,...", help="Use only nodes with these labels (set in node.yaml)."
+        ),
+    ] = "",
     gpus: Annotated[str, typer.Option("--gpus", metavar="GPU,...", help="Use only these GPUs of a node.")] = "",
     kv_store: Annotated[
-        str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
+        str | None,
+        typer.Option(
+            "--kv-store",
+            metavar="DIR",
+            help="Share the KV cache through this folder, so that streams resume sooner after a crash.",
+        ),
     ] = None,
     kv_in_memory: Annotated[
-        bool, typer.Option("--kv-in-memory", help="Keep KV in host memory, for faster replays.")
+        bool, typer.Option("--kv-in-memory", help="Like --kv-store, but in each host's memory.")
     ] = False,
     warm_up: Annotated[
         bool | None, typer.Option("--warm-up/--no-warm-up", help="Compile sampling code before serving.")
     ] = None,
     standby: Annotated[
-        bool | None, typer.Option("--standby/--no-standby", help="Keep the next engine waiting, for short restarts.")
+        bool | None,
+        typer.Option(
+            "--standby/--no-standby",
+            help="Start each engine's successor in advance, so that a restart skips SGLang's imports.",
+        ),
     ] = None,
     wait: Wait = True,
     timeout: Timeout = "24h",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool for infctl apply.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Change nothing; print the pool as YAML for `infctl apply`.")
+    ] = False,
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, recorded in the audit log.")] = "",
     yes: Yes = False,

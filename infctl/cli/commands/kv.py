@@ -30,7 +30,7 @@ HELP = """Inspect and clean the KV that a pool's groups share (spec.kvStore).
 These commands read the store's folder, so run them on a host of the pool, as root or the engines' user. Without a pool
 they cover every pool that has a store. They exit with 1 if a folder cannot be read.
 """
-STATUS = """Show a store's size and orphans, and which groups share blocks.
+STATUS = """Show a store's size, its orphans (leftovers of unfinished writes), and which groups share blocks.
 
 \b
 Examples:
@@ -43,9 +43,10 @@ VERIFY = """Read every block and check its checksum. Exits with 1 if one is corr
 Examples:
   infctl kv verify chat
 """
-GC = """Delete orphans and the blocks beyond the store's limits, as daemons do while the pool runs.
+GC = """Delete leftovers of unfinished writes, and blocks beyond the store's size and age limits.
 
-This is safe while groups serve: they compute what is gone. Files that infctl did not write are kept.
+Node daemons do the same while the pool runs. It is safe while groups serve, because they compute again whatever is
+gone. Files that infctl did not write are kept.
 
 \b
 Examples:

@@ -13,11 +13,11 @@ from infctl.cli.tree import leaf
 from infctl.client.hosts.login import log_in, renew
 from infctl.client.hosts.tokens import parse_control, parse_token
 
-HELP = """Get a certificate with your role, and make the cluster the current context.
+HELP = """Log in to a cluster: get a certificate with your role, and make the cluster the current context.
 
 An admin makes the token with `infctl cluster token new ROLE --name YOU`, and it works once. The certificate lasts a
-year. Without a token, this renews it, also after its expiry, and updates the context's endpoints. Other commands
-update them too, as long as a known control host or a name of the gateways answers.
+year. Without a token, this command renews the certificate, even after it has expired, and fetches the current addresses
+of the control hosts. Other commands fetch those too, as long as a known control host or a name of the gateways answers.
 
 \b
 Examples:

@@ -39,9 +39,9 @@ from infctl.view.streams.migration import MigrationOptions, free_slots, migratio
 HELP = """Move running streams to another group, selected by ID, group, node or filter.
 
 Each stream keeps running while the target prefills its context, and then continues there from its next token. The move
-does not count against its migration limit. A stream that no other group can take stays where it is, and so does one
-that would finish sooner, unless you name its ID. The source group still receives new requests unless it is drained.
-Exit code 7: only some moved; 6: none could move.
+does not count against its migration limit. A stream stays where it is if no other group can take it. It also stays if
+it would finish before the move does, unless you name its ID. The source group still receives new requests unless it is
+drained. Exit code 7: only some moved; 6: none could move.
 
 \b
 Examples:

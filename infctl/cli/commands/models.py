@@ -29,7 +29,7 @@ Examples:
   infctl models fetch Qwen/Qwen3-8B -l rack=r07
   infctl models fetch pool/qwen3-8b --node gpu-03 --detach
 """
-PRUNE = """Delete the weights that infctl has downloaded, and that no pool or kept revision needs.
+PRUNE = """Delete the weights that infctl has downloaded, and that no pool needs now or for `rollout undo`.
 
 Files that anyone else has put into the cache stay. Exits with 1 if a node fails.
 

@@ -18,7 +18,7 @@ from infctl.domain.errors import UsageError
 HELP = """Change the number of a pool's replicas, and wait until they are ready. Surplus groups are drained first.
 
 For a pool that autoscales, change its limits with --min and --max. The next `infctl apply` sets the numbers to those in
-its file. Exit code 4: timed out, and the controller continues.
+its file. Exit code 4: the wait timed out, but the controller goes on scaling.
 
 \b
 Examples:
@@ -36,8 +36,12 @@ def scale(
     cluster_flags: ClusterFlags,
     target: Pool,
     replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=0, help="Number of groups.")] = None,
-    minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=0, help="Autoscaling's minimum.")] = None,
-    maximum: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
+    minimum: Annotated[
+        int | None, typer.Option("--min", metavar="N", min=0, help="Fewest groups that autoscaling keeps.")
+    ] = None,
+    maximum: Annotated[
+        int | None, typer.Option("--max", metavar="N", min=1, help="Most groups that autoscaling starts.")
+    ] = None,
     role: Annotated[
         str, typer.Option("--role", metavar="unified|prefill|decode", help="Role to scale. Default: unified.")
     ] = "",

@@ -31,8 +31,10 @@ from infctl.domain.errors import UsageError
 
 HELP = """Serve a model on this machine: etcd, a node daemon, a gateway and one SGLang for each replica.
 
-MODEL is a folder or a Hugging Face ID. The flags of `python -m sglang.launch_server` can follow unchanged. With two or
-more replicas, streams survive the crash of one. Other commands use this cluster until it stops. Ctrl-C stops it.
+MODEL is a folder or a Hugging Face ID. The flags of `python -m sglang.launch_server` can follow unchanged. Other
+infctl commands use this cluster while it runs. Ctrl-C stops it.
+
+Streams survive the crash of an engine: they continue on another replica, or wait for the restart if there is only one.
 
 \b
 Examples:
@@ -54,7 +56,9 @@ def command() -> Any:
 
 def serve(
     words: Annotated[list[str] | None, typer.Argument(metavar="[MODEL] [SGLANG FLAGS]...", show_default=False)] = None,
-    replicas: Annotated[int, typer.Option("--replicas", metavar="N", help="Engines, each with its own GPUs.")] = 1,
+    replicas: Annotated[
+        int, typer.Option("--replicas", metavar="N", help="Number of engines; each gets its own GPUs.")
+    ] = 1,
     port: Annotated[str, typer.Option("--port", metavar="PORT", help="Port for clients. Default: 30000.")] = "",
     engine: Engine = "sglang",
     python: Annotated[str, typer.Option("--python", metavar="PATH", help="Interpreter that has SGLang.")] = "",
@@ -62,31 +66,59 @@ def serve(
         bool, typer.Option("--install", help="Install SGLang if it is missing, without asking.")
     ] = False,
     image: Annotated[str, typer.Option("--image", metavar="NAME", help="Run SGLang from this container image.")] = "",
-    runtime: Annotated[str, typer.Option("--runtime", metavar="podman|docker", help="What runs the image.")] = "",
+    runtime: Annotated[
+        str,
+        typer.Option(
+            "--runtime", metavar="podman|docker", help="Container runtime for --image. Default: podman, if installed."
+        ),
+    ] = "",
     mounts: Annotated[
-        list[str] | None, typer.Option("--mount", metavar="SRC[:DST][:rw]", help="Show a path to the image.")
+        list[str] | None,
+        typer.Option(
+            "--mount",
+            metavar="SRC[:DST][:rw]",
+            help="Mount a host path in the container; read-only without :rw. Repeatable.",
+        ),
     ] = None,
     kv_store: Annotated[
-        str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
+        str | None,
+        typer.Option(
+            "--kv-store",
+            metavar="DIR",
+            help="Share the KV cache through this folder, so that streams resume sooner after a crash.",
+        ),
     ] = None,
     kv_in_memory: Annotated[
-        bool, typer.Option("--kv-in-memory", help="Keep KV in host memory, for faster replays.")
+        bool, typer.Option("--kv-in-memory", help="Like --kv-store, but in the host's memory.")
     ] = False,
     cors_origins: Annotated[
-        str, typer.Option("--cors-origins", metavar="ORIGIN,...", help="Web origins that may call it, or '*'.")
+        str,
+        typer.Option(
+            "--cors-origins", metavar="ORIGIN,...", help="Origins of web pages that may call the API, or '*'."
+        ),
     ] = "",
     gateway_limits: Annotated[
-        str, typer.Option("--gateway-limits", metavar="FILE", help="Limits on requests, as in gateway.yaml.")
+        str,
+        typer.Option(
+            "--gateway-limits",
+            metavar="FILE",
+            help="YAML file with request limits of gateway.yaml, such as maxBodyBytes.",
+        ),
     ] = "",
     warm_up: Annotated[
         bool, typer.Option("--warm-up", help="Test the GPUs and compile sampling code before serving.")
     ] = False,
     standby: Annotated[
-        bool, typer.Option("--standby", help="Keep the next engine waiting, for short restarts.")
+        bool,
+        typer.Option(
+            "--standby", help="Start each engine's successor in advance, so that a restart skips SGLang's imports."
+        ),
     ] = False,
     detach: Annotated[bool, typer.Option("--detach", help="Exit once it serves, and leave it running.")] = False,
     stop: Annotated[bool, typer.Option("--stop", help="Stop a running server.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool for infctl apply.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Start nothing; print the pool as YAML for `infctl apply`.")
+    ] = False,
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
 ) -> None:
     process.restart_in_utf8()
