@@ -539,7 +539,7 @@ class Components:
     def set_drained(self, drained: bool) -> None:
         self.context.drained = drained
         self._client_port.keep_alive = not drained and not self.context.replaced_by
-        self.table.endpoints_changed.set()  # publishes our record
+        self.table.publish_soon()
 
 
 def _retention(limits: Limits) -> float:

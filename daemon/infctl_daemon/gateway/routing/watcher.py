@@ -75,6 +75,10 @@ class RoutingWatcher(RoutingTable):
         self.on_gap: Callable[[], None] = lambda: None
         self.on_endpoint: Callable[[EndpointRecord], None] = lambda record: None
 
+    def publish_soon(self) -> None:
+        """Have this gateway's record written to etcd ahead of its schedule, because others act on it."""
+        self.endpoints_changed.set()
+
     @property
     def is_interrupted(self) -> bool:
         """Whether updates from etcd are interrupted."""
@@ -313,7 +317,7 @@ class RoutingWatcher(RoutingTable):
     def _advance_endpoints_revision(self, revision: int) -> None:
         """Advance the endpoints' revision, which only their own watch can establish."""
         self.endpoints_revision = max(self.endpoints_revision, revision)
-        self.endpoints_changed.set()
+        self.publish_soon()
 
     def _list_known_keys(self, prefix: str) -> set[str]:
         if prefix == self._keys.endpoints:

@@ -143,7 +143,7 @@ class ConversationMoves(StreamObserver):
             self.conversations.leaving.discard(launch)
             departure.steps.clear()
         if had_some and not departure.left:
-            self.table.endpoints_changed.set()  # publishes our record
+            self.table.publish_soon()
             log.info("drain.conversations_left", group=record.group, launch=launch)
 
     def _hand_over(self, departure: _Departure, source: Replica) -> int:

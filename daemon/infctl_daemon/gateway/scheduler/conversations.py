@@ -207,7 +207,7 @@ class Conversations(StreamObserver):
         home = self.find_replica(conversation.home)
         has_moved = before is None or before.placements != conversation.placements
         if has_moved and home and is_costly(conversation.tokens, home.expected_rate):
-            self.table.endpoints_changed.set()  # publishes our record
+            self.table.publish_soon()
 
     def _store(self, conversation: Conversation) -> None:
         before = self.known.get(conversation.id) or conversation

@@ -78,7 +78,7 @@ class ModelDemand:
 
     def publish(self, model: str) -> None:
         if model in self._counts:
-            self.table.endpoints_changed.set()  # publishes our record
+            self.table.publish_soon()
 
     def report(self) -> dict[str, ModelUse]:
         models = list(filter(self._may_sleep, self.table.models()))

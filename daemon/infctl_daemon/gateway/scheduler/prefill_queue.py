@@ -124,7 +124,7 @@ class PrefillQueue(StreamObserver):
         )  # fmt: skip
         if replica not in self._targets:
             self._targets[replica] = _Target(worker.launch, replica, self.context.now())
-            self.table.endpoints_changed.set()  # publishes our record, so that peers shorten their rounds
+            self.table.publish_soon()  # so that peers shorten their rounds
         self._targets[replica].waiting[preparation] = None
         self._reserve(preparation, 1)
         preparation.update_backlog()

@@ -311,7 +311,7 @@ class SlotQueue:
     def _announce(self, now: float) -> None:
         if self._table.cluster_load.peer_load.gateways > 1 and now - self._announced_at >= ANNOUNCE_INTERVAL:
             self._announced_at = now
-            self._table.endpoints_changed.set()  # publishes our record
+            self._table.publish_soon()
 
     def _entry(self, stream: Stream) -> _Entry:
         if (entry := self._entries.get(stream)) is None:

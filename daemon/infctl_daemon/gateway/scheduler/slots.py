@@ -99,7 +99,7 @@ class Slots:
         loop = asyncio.get_running_loop()
         if loop.time() - self._beyond_share_at.get(model, -math.inf) > BURST_GAP_SECONDS:
             self._awaiting_reports.add(model)
-            self._table.endpoints_changed.set()  # publishes our record
+            self._table.publish_soon()
             loop.call_later(REPORT_SECONDS, self._end_wait, model)
         self._beyond_share_at[model] = loop.time()
         return model in self._awaiting_reports

@@ -111,7 +111,7 @@ class BystanderMonitor:
         shared = sorted(recovery for recovery in recoveries if recovery.origin)
         if shared != self.context.recoveries:
             self.context.recoveries = shared
-            self.table.endpoints_changed.set()  # publishes our record
+            self.table.publish_soon()
 
 
 def _has_left(stream: Stream, origin: str) -> bool:
