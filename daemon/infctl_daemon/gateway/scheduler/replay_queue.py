@@ -127,7 +127,7 @@ class ReplayQueue:
         load = self._crash_loads[launch] = len(generated)
         loop = asyncio.get_running_loop()
         loop.call_later(REPORT_SECONDS, self._crash_loads.pop, launch, None)
-        self.suspects.table.endpoints_changed.set()  # publishes our record
+        self.suspects.table.publish_soon()
         if self._peers.gateways <= 1:
             self._judge_crash(notice, load, likely_causes)
         else:
