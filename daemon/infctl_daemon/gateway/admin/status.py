@@ -99,14 +99,14 @@ class GatewayStatus:
         table = self.table
         self._started_at = stamp.now_text()
         while True:
-            table.endpoints_changed.clear()
+            table.publish_requested.clear()
             peers.refresh()
             self.report()
             await asyncio.sleep(MIN_PUBLISH_SECONDS)
             with contextlib.suppress(TimeoutError):
                 # `wait_for` would swallow a cancellation that coincides with the event
                 async with asyncio.timeout(PUBLISH_SECONDS - MIN_PUBLISH_SECONDS if self.lease.id else 0.0):
-                    await table.endpoints_changed.wait()
+                    await table.publish_requested.wait()
 
     def report(self) -> None:
         """Queue a write of the etcd record."""

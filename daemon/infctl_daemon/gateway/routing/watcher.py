@@ -67,7 +67,7 @@ class RoutingWatcher(RoutingTable):
         self.peer_key = ""  # without it, other gateways would take one that started from its snapshot for dead
         self.revision = 0
         self.endpoints_revision = 0  # the table has every endpoint change up to it
-        self.endpoints_changed = asyncio.Event()
+        self.publish_requested = asyncio.Event()
         self.fresh_at = 0.0
         self.interrupted_at = -math.inf  # when a list or a watch last failed
         self.ready = asyncio.Event()
@@ -77,7 +77,7 @@ class RoutingWatcher(RoutingTable):
 
     def publish_soon(self) -> None:
         """Have this gateway's record written to etcd ahead of its schedule, because others act on it."""
-        self.endpoints_changed.set()
+        self.publish_requested.set()
 
     @property
     def is_interrupted(self) -> bool:
