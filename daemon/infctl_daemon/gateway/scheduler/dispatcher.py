@@ -156,8 +156,8 @@ class Dispatcher(StreamObserver):
             self.replays.add_waiting(stream, epoch)
             return ev.LaunchAwaited(epoch)
         route = self.router.route(stream, effect, prompt)
-        if route is None:
-            return Queued()
+        if isinstance(route, Queued):
+            return route
         if isinstance(route, NoRoute):
             self.replays.add_waiting(stream, epoch)
             return self._explain(stream, effect, route)

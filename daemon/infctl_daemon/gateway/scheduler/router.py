@@ -27,6 +27,7 @@ from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
 from infctl_daemon.gateway.scheduler.slot_queue import Line, Preference, SlotQueue
 from infctl_daemon.gateway.scheduler.suspects import Suspects
+from infctl_daemon.gateway.streams.ports import Queued
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -60,8 +61,8 @@ class Router:
         """Return the prompt of the stream's next attempt. It is valid until control returns to the event loop."""
         return PrefixLookup(self._table, self._recent, self._conversations, stream)
 
-    def route(self, stream: Stream, effect: ev.Dispatch, prompt: PrefixLookup) -> Route | NoRoute | None:
-        """Return the workers for an attempt, or None if the stream now waits in the slot queue.
+    def route(self, stream: Stream, effect: ev.Dispatch, prompt: PrefixLookup) -> Route | NoRoute | Queued:
+        """Return the workers for an attempt, or put the stream in the slot queue.
 
         If only another variant has a worker or a slot for a request without tokens, start preparing the request for
         that one.
@@ -71,7 +72,7 @@ class Router:
         may_wait = is_unstarted or bool(stream.state.excluded or stream.state.retries)
         if may_wait and not self._queue.has_turn(stream):
             self._queue.hold(stream)
-            return None
+            return Queued()
         is_busy = self._queue.busy_check(stream)
         if prompt.home and (leaving := self._find_leaving_home(stream, prompt, self._requirements(stream), is_busy)):
             return leaving
@@ -93,24 +94,24 @@ class Router:
         if isinstance(route, NoRoute):
             return self._find_fallback(stream, effect) or route
         if prompt.home and self._wait_out_stall(stream, prompt, prompt.home, route):
-            return None
+            return Queued()
         if without_room and note_if_busy(route.decoder):
             self._wait_for_room(stream, prompt, next(iter(without_room.values())), passed_over)
-            return None
+            return Queued()
         if not (may_wait and passed_over):
             return route
         if route.is_busy(is_busy):
             if self._table.candidates().mixed and not stream.caller.pin:
                 self._switch_variant(stream, self._find_free_route(stream, is_busy))
             self._queue.hold(stream)
-            return None
+            return Queued()
         if route.is_busy(prompt.must_follow_slices):
             self._queue.hold(stream, line=Line.PREFILL)
-            return None
+            return Queued()
         if self._queue.may_prefer(stream) and (preference := self._find_preference(stream, prompt, route, passed_over)):
             is_long = any(prompt.must_follow_slices(passed_over[launch]) for launch in preference.launches)
             self._queue.hold(stream, preference, Line.PREFILL if is_long else Line.SLOT)
-            return None
+            return Queued()
         return route
 
     def _wait_out_stall(self, stream: Stream, prompt: PrefixLookup, home: Replica, route: Route) -> bool:
