@@ -245,6 +245,7 @@ class Components:
             may_return_empty=lambda: self._valkey is not None and self._valkey.is_down,
         )  # fmt: skip
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
+        self.last_seen.on_wake = self.ownership.on_pause
         self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
 
     def _build_budgets(self) -> None:
@@ -288,6 +289,7 @@ class Components:
             self._queue_watch.find_refusal,
             int(WAITING_MEMORY_SHARE * host_memory.available_bytes()) // self.settings.workers,
         )
+        slot_queue.on_shorter = self.admission.wake
         slot_queue.slots.on_reports_due = slot_queue.wake
         self._build_crash_handling()
         conversations = Conversations(context, table)
@@ -296,6 +298,7 @@ class Components:
         sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
         self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
+        table.on_capacity = self.migrator.wake
         moves = self._conversation_moves = ConversationMoves(
             context, table, registry, router, self.prefill_queue, conversations
         )
@@ -308,6 +311,7 @@ class Components:
             replays=self.replays, breakers=self.breakers, engines=self.engines, records=self.records,
             ownership=self.ownership, last_seen=self.last_seen, pairs=pairs, migrator=self.migrator,
         )  # fmt: skip
+        self.prefill_queue.on_failure = self.detector.slice_failed
         self.rpc = WorkerRpc(
             table, self._make_session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
@@ -385,6 +389,7 @@ class Components:
             always_ids=settings.always_ids, guard=guard,
         )  # fmt: skip
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
+        self.engines.on_abort = aborts.aborted
         canceller = RemoteCanceller(context, self.engines, store, self.request_store)
         self._intents = StreamIntentRunner(
             context=context, table=table, registry=registry, records=self.records, store=store,

@@ -50,7 +50,6 @@ class AbortCheck:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self.times = AbortLatency()
         self.orphans = 0
-        self._engines.on_abort = self.aborted
 
     def stats(self) -> dict[str, float]:
         return {

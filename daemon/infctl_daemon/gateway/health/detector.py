@@ -65,7 +65,6 @@ class FailureDetector(StreamObserver):
         context = self.context
         table = self.table
         self._rejected_by: dict[Stream, str] = {}  # the launch, until a second one has answered
-        self.migrator.queue.on_failure = self._on_slice_failed
         self.prefills = PendingPrefill(self.migrator.queue.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._poll_heartbeat)
         self.stalls = StallDetector(
@@ -104,7 +103,7 @@ class FailureDetector(StreamObserver):
         else:
             attempt.stream.feed(event)
 
-    def _on_slice_failed(self, preparation: Preparation, failure: SliceFailure) -> None:
+    def slice_failed(self, preparation: Preparation, failure: SliceFailure) -> None:
         """Blame the worker as for an attempt. The stream pays only if it has no other."""
         launch, kind, why, spends = failure
         stream = preparation.stream

@@ -44,7 +44,6 @@ class OwnershipCheck:
         self._check_task: asyncio.Task[None] | None = None
         self._unconfirmed: list[Stream] = []
         self._max_pause = self._context.limits.lease_ttl / 3  # a regularly renewed lease survives a pause this long
-        self._last_seen.on_wake = self.on_pause
 
     async def run(self) -> None:
         self._last_seen.awake_until = self._context.now() + self._max_pause

@@ -67,7 +67,6 @@ class Admission:
         self.bounds = bounds
         self.slot_queue = slot_queue
         self.awaiting_launch: dict[str, FairQueue] = {}  # by model; the launch queue fills them
-        slot_queue.on_shorter = self.wake
         self._table = table
         self._counters = counters
         self._streams = count_streams

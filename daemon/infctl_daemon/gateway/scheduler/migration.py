@@ -59,9 +59,6 @@ class Migrator:
     _failed_slices: WeakKeyDictionary[Stream, list[float]] = field(default_factory=WeakKeyDictionary)
     _known_launches: set[str] = field(default_factory=set)
 
-    def __post_init__(self) -> None:
-        self.table.on_capacity = self.wake
-
     def move(self, stream: Stream, by: str, to: str = "", *, is_named: bool = False) -> NotMigrated | None:
         """Start a planned move, to the group `to` if given. Return None if it is being prepared."""
         state = stream.state

@@ -61,7 +61,7 @@ async def test_wasted_tokens_are_estimated_from_itl() -> None:
     engines = SimpleNamespace(loads=loads)
     table = SimpleNamespace(record=lambda launch: "there", fault_of=lambda launch: None, load={})
     check = AbortCheck(context(now=lambda: next(clock), metrics=metrics), table, engines, None, tracker, MemoryStore())
-    engines.on_abort("a-1")
+    check.aborted("a-1")
     await asyncio.wait_for(check._tasks["a-1"], 60)
     (seconds,) = metrics.rows(CANCEL_TO_IDLE).values()
     assert isinstance(seconds, Histogram)

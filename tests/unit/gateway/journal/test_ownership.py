@@ -36,7 +36,7 @@ class Gateway:
         self.time = 0.0
         self.stream.subscribe(self.reader.part)
         self.stream.fence = Fence(KEY, "a", 7, 1, lambda term: self.stream.feed(ev.TermSeen(term)))
-        self.last_seen = SimpleNamespace(awake_until=3.0, on_wake=None)
+        self.last_seen = SimpleNamespace(awake_until=3.0)
         gateway_context = context(now=lambda: self.time, limits=SimpleNamespace(lease_ttl=10.0), pauses=0)
         registry = SimpleNamespace(streams={"r1": self.stream})
         lease = SimpleNamespace(holds=holds)
@@ -45,7 +45,7 @@ class Gateway:
     def frame(self, token: int) -> None:
         """As an attempt does it."""
         if self.time > self.last_seen.awake_until:
-            self.last_seen.on_wake()
+            self.ownership.on_pause()
         feed_tokens(self.stream, [token])
 
     def delivered_ids(self) -> list[int]:

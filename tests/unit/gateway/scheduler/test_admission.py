@@ -57,6 +57,7 @@ class Gateway:
             lambda key, tenant: None,
             2**30,
         )
+        self.admission.slot_queue.on_shorter = self.admission.wake
         self.order: list[str] = []
 
     async def enter(self, name: str, priority: Priority = Priority.STANDARD, count: int = 1, key="") -> None:

@@ -19,10 +19,8 @@ DRAINING = msgspec.structs.replace(ENDPOINT, state="draining", hand_over_at="202
 
 
 def make_migrator(launches: set[str]) -> Migrator:
-    table = SimpleNamespace(record=lambda launch: ENDPOINT if launch in launches else None, on_capacity=None)
-    migrator = Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock(), Mock())
-    assert table.on_capacity == migrator.wake
-    return migrator
+    table = SimpleNamespace(record=lambda launch: ENDPOINT if launch in launches else None)
+    return Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock(), Mock())
 
 
 def test_hand_over_lasts_until_the_drain_ends() -> None:
