@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from urllib.parse import quote
 
+from infctl.domain.backoff import backoff_delay
 from infctl.sdk.errors import DeadlinePassed, GatewayError, NoSuchStream, NotRecoverable, Unreachable, error_from_body
 from infctl.sdk.events import Reader
 from infctl.sdk.progress import Chunk, Progress
@@ -166,7 +167,7 @@ class StreamSession:
         self._failures += 1
         wait = 0.0
         if self._failures > 1:
-            wait = min(LONGEST_WAIT_S, FIRST_WAIT_S * 2.0**rounds) * (0.5 + jitter / 2)
+            wait = backoff_delay(rounds, FIRST_WAIT_S, LONGEST_WAIT_S) * (0.5 + jitter / 2)
         if error.code != MOVED:  # a moved stream can resume immediately
             wait = max(wait, error.retry_after)
         if now + wait >= self._deadline:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.errors import UsageError
 from infctl.domain.tools.execution import Action, State
 from infctl.domain.tools.key import parse_key
@@ -151,8 +152,8 @@ class Tool:
             self._gateway = (gateway + 1) % len(addresses)
             failures = failures + 1
             if not failures % len(addresses):
-                backoff = FIRST_WAIT_S * 2.0 ** min(failures // len(addresses), 10)
-                yield min(LONGEST_WAIT_S, backoff) * random.uniform(0.5, 1.0)
+                backoff = backoff_delay(failures // len(addresses), FIRST_WAIT_S, LONGEST_WAIT_S)
+                yield backoff * random.uniform(0.5, 1.0)
 
 
 def read_call(call: Any, overrides: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:

@@ -28,6 +28,7 @@ from infctl.adapters.etcd.convert import key_range, range_request, watch_event
 from infctl.adapters.etcd.errors import FUTURE_REVISION, REPLACED, another_history, ended_watch
 from infctl.adapters.etcd.liveness import Liveness
 from infctl.adapters.etcd.messages import message
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.errors import Compacted, StoreError, StoreUnavailable
 from infctl.ports.store import Alive, Events, Interrupted, RangeResult, Relist, WatchEvent, WatchItem
 
@@ -148,8 +149,7 @@ class EtcdWatch:
                 await self._items.put(Interrupted(reason))
             while self._store.is_replaced:  # noqa: ASYNC110
                 await asyncio.sleep(_PROBE_S)
-            low, high = _RETRY_S
-            max_pause = _FAILOVER_JITTER_S if failures < len(self._members) else min(high, low * 2 ** min(failures, 5))
+            max_pause = _FAILOVER_JITTER_S if failures < len(self._members) else backoff_delay(failures, *_RETRY_S)
             await asyncio.sleep(random.uniform(0.0, max_pause))
 
     async def _check_history(self) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Container
 from dataclasses import dataclass, replace
 from zlib import crc32
 
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.causes import Recovery, traits
 
 LONGEST_LOAD = 8  # load deadlines, however well the load advances
@@ -47,7 +48,7 @@ class RestartPolicy:
 
         `chance` (0…1) selects the jitter, which is centred on the delay.
         """
-        backoff = min(self.max_delay, self.first_delay * 2.0 ** min(max(0, failures - 1), 16))
+        backoff = backoff_delay(max(0, failures - 1), self.first_delay, self.max_delay)
         return min(self.max_delay, backoff * (1.0 + self.jitter * (chance - 0.5)))
 
 

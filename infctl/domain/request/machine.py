@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from zlib import crc32
 
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType, RequestEffect, RequestEvent
@@ -435,7 +436,7 @@ def _await_launch(request: Request, refusal: str, now: float) -> Step:
 def _retry_delay(request: Request) -> float:
     """Return an exponential backoff with per-request jitter."""
     jitter = 0.5 + 0.5 * (crc32(request.id.encode()) & 0xFF) / 0xFF
-    return jitter * min(MAX_RETRY_SECONDS, FIRST_RETRY_SECONDS * 2.0 ** min(request.retries, 10))
+    return jitter * backoff_delay(request.retries, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
 
 
 def _complete(request: Request, reason: str) -> Step:

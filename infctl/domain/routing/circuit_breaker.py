@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from infctl.domain.backoff import backoff_delay
+
 FAILURES_TO_OPEN = 3  # one or two may be the fault of their requests
 SAME_FAILURE_SECONDS = 0.1  # failures this close count as one: a crash breaks all connections
 UNRELATED_SECONDS = 10.0  # failures this far apart are unrelated
@@ -43,7 +45,7 @@ class CircuitBreaker:
         failed = replace(self, failures=failures, at=now)
         if failures < FAILURES_TO_OPEN and not self.on_trial:
             return failed
-        open_seconds = min(MAX_OPEN_SECONDS, FIRST_OPEN_SECONDS * 2.0 ** min(self.rests, 10))
+        open_seconds = backoff_delay(self.rests, FIRST_OPEN_SECONDS, MAX_OPEN_SECONDS)
         return replace(failed, rests=self.rests + 1, closed_until=now + open_seconds, on_trial=True)
 
     def sent(self, now: float) -> CircuitBreaker:

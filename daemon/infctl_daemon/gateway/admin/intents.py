@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import structlog
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import StoreError
 from infctl.domain.ids import request_of
 from infctl.domain.operations.intents import CLOSED, FOR_GATEWAYS, Expire, IntentKind, Leave, State, judge
@@ -34,7 +35,6 @@ from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY
 from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
-from infctl_daemon.runtime.backoff import backoff
 
 log = structlog.get_logger()
 MAX_CONCURRENT = 64

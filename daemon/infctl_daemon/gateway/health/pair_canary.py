@@ -19,6 +19,7 @@ import aiohttp
 import msgspec
 import structlog
 
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.model import EndpointState
 from infctl.domain.routing.pairs import PairState, possible_pairs
 from infctl.store.records.cluster import EndpointRecord
@@ -40,6 +41,7 @@ ANSWER_TOKENS = 5  # of one answer; the first comes from the prefill worker, the
 MAX_CHECKS_PER_WORKER = 4  # checks at once
 FIRST_TIMEOUT = 10.0  # it doubles with each failure, because a canary queues like any request
 MAX_TIMEOUT = 160.0
+FIRST_RETRY_SECONDS = 1.0  # a pair that has failed once by accident is soon used
 MAX_RETRY_SECONDS = 30.0
 POSTPONE_SECONDS = 1.0  # a canary that we cannot send costs the workers little, so it needs no back-off
 
@@ -147,7 +149,7 @@ class PairCanary:
     async def _check(self, pair: Pair, check: _Check) -> None:
         prefill, decode = map(self._table.record, pair)
         if prefill is not None and decode is not None:
-            timeout = min(MAX_TIMEOUT, FIRST_TIMEOUT * 2 ** min(check.failures, 10))
+            timeout = backoff_delay(check.failures, FIRST_TIMEOUT, MAX_TIMEOUT)
             outcome, why = await self._run_canary(prefill, decode, timeout)
             check.is_postponed = outcome == "postponed"
             if check.is_postponed:
@@ -186,7 +188,7 @@ class PairCanary:
             if check.reported:
                 self._announce("pair.recovered", prefill, decode, "passed")
             return
-        check.due = self._context.now() + min(MAX_RETRY_SECONDS, 2.0 ** min(check.failures, 10))
+        check.due = self._context.now() + backoff_delay(check.failures, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
         check.failures += 1
         state = PairState.WRONG if outcome == "wrong" or previous_state is PairState.WRONG else PairState.UNCHECKED
         table.set_pair(*pair, state)

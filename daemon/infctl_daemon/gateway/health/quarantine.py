@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from infctl.domain.backoff import backoff
 from infctl.domain.request.events import OWN_BREAKS, Break
 from infctl.domain.routing.partition import SIMULTANEOUS_SECONDS, PartitionDetector
 from infctl.store import stamp
@@ -20,7 +21,6 @@ from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
-from infctl_daemon.runtime.backoff import backoff
 
 log = structlog.get_logger()
 FIRST_POLL_SECONDS = 0.05  # after a mere reset of all connections, every stream waits for this poll

@@ -8,10 +8,10 @@ from contextlib import aclosing
 
 import structlog
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
 from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
-from infctl_daemon.runtime.backoff import backoff
 
 log = structlog.get_logger()
 

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 import structlog
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import Compacted, ConfigError, StoreError
 from infctl.domain.routing.spares import Spares
 from infctl.ports.store import Alive, Events, Interrupted, KeyValue, Relist, Store, WatchItem
@@ -28,7 +29,6 @@ from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
 from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.log import error_fields, record_fields
 
 log = structlog.get_logger()

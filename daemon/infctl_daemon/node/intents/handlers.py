@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import StoreError
 from infctl.domain.operations.drain import DrainSchedule, Result
 from infctl.domain.operations.intents import State
@@ -27,7 +28,6 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.intents.drains import DrainRequest, GroupDrain, progress_of
 from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
-from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 MIN_PROGRESS_INTERVAL = 0.5  # minimum seconds between progress writes

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import StoreError, UsageError
 from infctl.domain.ids import parse_address
 from infctl.domain.operations.intents import (
@@ -38,7 +39,6 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drill_faults import DrillFaults
 from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, deadline_of
 from infctl_daemon.node.intents.status import RETENTION_SECONDS, RETRY_FIRST, RETRY_MAX, IntentEntry
-from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 _KINDS = {"node": "node", "group": "group", "gpu": "gpu"}

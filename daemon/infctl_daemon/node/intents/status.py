@@ -12,6 +12,7 @@ from functools import partial
 
 import msgspec
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import LeaseLost, StoreError
 from infctl.domain.operations.intents import CLOSED
 from infctl.ports.store import Compare, Get, Op, Put, Store
@@ -21,7 +22,6 @@ from infctl.store.records.cluster import Generation
 from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_text
 from infctl_daemon.node.cluster.leases import RotatingLease
-from infctl_daemon.runtime.backoff import backoff
 
 RETENTION_SECONDS = 6 * 3600.0  # as long as events
 RETRY_FIRST = 0.2

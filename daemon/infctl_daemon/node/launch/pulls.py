@@ -12,6 +12,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import NotFound, StoreError
 from infctl.domain.operations.planner.spec import needs_pull
 from infctl.store.codec import BadRecord, decode
@@ -21,7 +22,6 @@ from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hub
 from infctl_daemon.node.launch.prepare import check_engine
-from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.ticker import next_tick
 
 POLL_SECONDS = 1.0  # each change of the progress is a write to etcd

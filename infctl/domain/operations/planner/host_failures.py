@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.group.restart import MAX_RETRY
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.operations.planner.availability import PARTNER
@@ -64,7 +65,7 @@ def _is_on_trial(status: PoolStatus, template_hash: str) -> bool:
 
 def _backoff(failure: HostFailure, status: PoolStatus, *, is_working: bool) -> float:
     if is_working or failure.template_hash == status.stable:
-        return min(MAX_BACKOFF, FIRST_BACKOFF * 2.0 ** min(failure.count - 1, 10))
+        return backoff_delay(failure.count - 1, FIRST_BACKOFF, MAX_BACKOFF)
     if _is_on_trial(status, failure.template_hash):
         return FORGET_AFTER  # a rollout must run out of hosts to be reverted, however slowly its groups fail
     return MAX_BACKOFF  # it has never served, and each new host may have to download its model

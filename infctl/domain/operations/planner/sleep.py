@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from infctl.domain.backoff import backoff_delay
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner import history
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Node, Pool, Weights
@@ -29,7 +30,7 @@ SLOW_LOAD_SECONDS = 1200.0  # but not sooner, because a first compile on another
 FAILED_STARTS_FOR_BACKOFF = 2  # one may be an accident
 FIRST_BACKOFF_SECONDS = 300.0  # or ten loads if that is longer: each try takes a healthy pool's GPUs for one
 BACKOFF_LOADS = 10
-MAX_BACKOFF_DOUBLINGS = 3  # a repair shows within an hour, unless loads are long
+MAX_BACKOFF_RATIO = 8  # to the first; a repair shows within an hour, unless loads are long
 _ASLEEP = "asleep until its next request"
 
 
@@ -75,7 +76,7 @@ class _Sleeper:
         if count < FAILED_STARTS_FOR_BACKOFF:
             return False
         first = max(FIRST_BACKOFF_SECONDS, BACKOFF_LOADS * self._load_seconds)
-        backoff = first * 2.0 ** min(count - FAILED_STARTS_FOR_BACKOFF, MAX_BACKOFF_DOUBLINGS)
+        backoff = backoff_delay(count - FAILED_STARTS_FOR_BACKOFF, first, MAX_BACKOFF_RATIO * first)
         return self._timers.age("failed starts", self.name, count) < backoff
 
     def conclude(self) -> Sleep:
