@@ -21,6 +21,7 @@ from typing import Any
 import structlog
 import uvloop
 
+from infctl.adapters.sdnotify import Notifier, feed_watchdog
 from infctl.domain.errors import InfctlError
 from infctl_daemon.gateway import handover, kept_port
 from infctl_daemon.gateway.app import Gateway
@@ -30,7 +31,6 @@ from infctl_daemon.gateway.service import build_gateway, run_service
 from infctl_daemon.gateway.workers.supervisor import Supervisor
 from infctl_daemon.runtime import log as logging
 from infctl_daemon.runtime.console import print_error
-from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
 
 SERVING = "routing table loaded"
 SUCCESSOR_WAIT = 900.0  # seconds that a restarted gateway keeps serving while no new process starts

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Coroutine
 from typing import Any, Protocol
 
 from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.sdnotify import Notifier
 from infctl.domain.errors import InfctlError
 from infctl.ports.tls import TlsFiles
 from infctl_daemon.gateway.app import Gateway
@@ -16,7 +17,6 @@ from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.shutdown import HAND_OVER_SECONDS
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime.process_metrics import watch_certificates
-from infctl_daemon.runtime.sdnotify import Notifier
 from infctl_daemon.runtime.tuning import prepare
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from infctl.adapters.sdnotify import Notifier, feed_watchdog
 from infctl.config.node_defaults import NodeDefaults
 from infctl.domain.errors import Conflict, InfctlError
 from infctl_daemon.node.agent import STOP_DEADLINE, Agent, NodeSettings
@@ -26,7 +27,6 @@ from infctl_daemon.runtime.console import print_error
 from infctl_daemon.runtime.memory import limit_malloc_arenas
 from infctl_daemon.runtime.process_metrics import watch_certificates
 from infctl_daemon.runtime.reload import Reloader, follow_sighup
-from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
 
 if TYPE_CHECKING:  # pydantic is slow to load, and a daemon without a file does not need it
     from infctl.config.daemons.node import NodeConfig

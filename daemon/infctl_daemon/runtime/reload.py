@@ -11,9 +11,9 @@ import signal
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from infctl.adapters.sdnotify import Notifier
 from infctl.domain.errors import InfctlError
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.sdnotify import Notifier
 
 if TYPE_CHECKING:  # pydantic is slow to load, and a daemon without a file does not need it
     from infctl_daemon.runtime.settings import CheckedSettings

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
-import socket
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -18,6 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from infctl import __version__
+from infctl.adapters.sdnotify import Notifier
 from infctl.client.hosts import api, certificates, etcd_member, settings_files, snapshots, units
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.server import JoinServer
@@ -72,9 +71,7 @@ class Agent:
         """systemd starts them once we are ready."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._is_current.wait(), BOOT_WAIT_SECONDS)
-        if address := os.environ.pop("NOTIFY_SOCKET", ""):
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
-                notify.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
+        Notifier.from_environment().ready("running")
 
     async def _repeat(self, name: str, job: Callable[[HostState], Awaitable[None]], interval: float) -> None:
         while True:

@@ -7,9 +7,9 @@ import os
 import signal
 from pathlib import Path
 
+from infctl.adapters.sdnotify import Notifier
 from infctl_daemon.gateway.cli import read_arguments
 from infctl_daemon.gateway.main import _follow_sighup
-from infctl_daemon.runtime.sdnotify import Notifier
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import in_process
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import structlog
 
+from infctl.adapters.sdnotify import Notifier
 from infctl.config.daemons.effective import Value
 from infctl.config.daemons.node import NodeConfig
 from infctl.domain.errors import ConfigError
 from infctl_daemon.runtime.reload import Reloader
-from infctl_daemon.runtime.sdnotify import Notifier
 from infctl_daemon.runtime.settings import CheckedSettings
 
 

@@ -13,6 +13,7 @@ import structlog
 import uvloop
 from aiohttp import web
 
+from infctl.adapters.sdnotify import Notifier
 from infctl.domain.errors import InfctlError
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.auth.middleware import OPEN
@@ -20,7 +21,6 @@ from infctl_daemon.gateway.service import build_gateway, run_service
 from infctl_daemon.gateway.workers import messages
 from infctl_daemon.gateway.workers.messages import Stage
 from infctl_daemon.runtime import log as logging
-from infctl_daemon.runtime.sdnotify import Notifier
 
 log = structlog.get_logger()
 
