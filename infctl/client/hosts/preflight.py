@@ -14,13 +14,11 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.client.hosts import etcd_member, units
 from infctl.client.hosts.certificates import list_certificates, tls_files
 from infctl.client.hosts.state import (
-    ADMIN_PORT,
     CLIENT_PORT,
     ETCD_PEER_PORT,
     ETCD_PORT,
     FOLDER,
     JOIN_PORT,
-    NODE_PORT,
     PEER_PORT,
     HostState,
     Reply,
@@ -28,6 +26,7 @@ from infctl.client.hosts.state import (
 )
 from infctl.client.ops.auth_certs import parse_address
 from infctl.config.context import load_contexts
+from infctl.config.default_ports import ADMIN_PORT, NODE_PORT
 from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, StoreUnavailable, UsageError
 from infctl.domain.ids import check_name
 from infctl.store.keys import Keys

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from infctl.client.hosts.certificates import tls_files
-from infctl.client.hosts.state import ADMIN_PORT, CLIENT_PORT, FOLDER, NODE_PORT, PEER_PORT, HostState
+from infctl.client.hosts.state import CLIENT_PORT, FOLDER, PEER_PORT, HostState
 from infctl.client.local.cluster import program as find_program
 from infctl.config.context import Context, load_contexts, save_context
 from infctl.config.daemons.load import load_config
 from infctl.config.daemons.node import NodeConfig
+from infctl.config.default_ports import ADMIN_PORT, NODE_PORT
 from infctl.config.host_address import in_url
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import ConfigError, StartFailed

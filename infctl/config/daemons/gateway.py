@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
+from infctl.config.default_ports import ADMIN_PORT
 from infctl.config.host_pattern import host_pattern
 from infctl.config.origin import origin
 from infctl.config.sections.admission import AdmissionPart
@@ -128,7 +129,7 @@ class GatewayConfig(Part):
     open_operator_routes: bool = False
     tls: ServerTlsPart = Field(default_factory=ServerTlsPart)
     connections: ConnectionsPart = Field(default_factory=ConnectionsPart)
-    admin: Listen = "127.0.0.1:8081"
+    admin: Listen = f"127.0.0.1:{ADMIN_PORT}"
     admin_token_file: str = ""
     admin_tls: ServerTlsPart = Field(default_factory=ServerTlsPart)
     workers: int = Field(default=1, ge=1, le=32)

@@ -11,12 +11,13 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
+from infctl.config.default_ports import NODE_PORT
 from infctl.config.host_address import only_this_host
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
 
-DEFAULT = "127.0.0.1:8070"
+DEFAULT = f"127.0.0.1:{NODE_PORT}"
 SHORTEST_TOKEN = 16
 
 
@@ -25,7 +26,7 @@ class ReadApi:
     """`tls.cert` and `tls.key` are the server's, `tls.ca` its clients' CA. `advertise` is the published host:port."""
 
     host: str = "127.0.0.1"
-    port: int = 8070
+    port: int = NODE_PORT
     advertise: str = ""
     token_file: Path | None = None
     tls: TlsFiles | None = None

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from typing import Any
 
+from infctl.config.default_ports import ADMIN_PORT, NODE_PORT
 from infctl.config.host_address import in_url
 from infctl.domain.errors import StoreDenied, StoreError
 from infctl.ports.store import Store
@@ -23,9 +24,6 @@ from infctl_daemon.runtime.metrics import Metric, Rows
 POLL_SECONDS = 15.0  # a common scrape interval, and far below the minutes for which the alerts wait
 NODE_JOB = "infctl-node"
 GATEWAY_JOB = "infctl-gateway"
-# as `infctl cluster` sets them; the records that have the real addresses expire with a dead host
-NODE_PORT = 8070
-ADMIN_PORT = 8081
 
 
 class ScrapeTargets:
@@ -60,7 +58,7 @@ class ScrapeTargets:
         self._hosts = [host for host in hosts if host.report and not host.is_removed]
 
     def _list_targets(self) -> list[tuple[str, str, str]]:
-        """Return the node, the job and the address of each."""
+        """Return the node, the job and the address of each. The records with the real ports expire with a dead host."""
         targets = []
         for host in self._hosts or ():
             targets.append((host.name, NODE_JOB, f"{in_url(host.address)}:{NODE_PORT}"))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from infctl.client.hosts import state
+from infctl.config.default_ports import ADMIN_PORT, NODE_PORT
 from infctl.domain.errors import StoreDenied, StoreError, StoreUnavailable
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -39,9 +39,9 @@ async def test_control_host_lists_the_hosts_that_have_joined() -> None:
     targets = ScrapeTargets(await store_with_hosts(), KEYS, "a")
     await targets.refresh()
     assert [(group["labels"]["job"], *group["targets"]) for group in targets.build_groups()] == [
-        ("infctl-node", f"10.0.0.1:{state.NODE_PORT}"),
-        ("infctl-gateway", f"10.0.0.1:{state.ADMIN_PORT}"),
-        ("infctl-node", f"[fd00::2]:{state.NODE_PORT}"),
+        ("infctl-node", f"10.0.0.1:{NODE_PORT}"),
+        ("infctl-gateway", f"10.0.0.1:{ADMIN_PORT}"),
+        ("infctl-node", f"[fd00::2]:{NODE_PORT}"),
     ]
     rows = targets.build_rows()
     assert (rows[metrics.LAST_SNAPSHOT], rows[metrics.SNAPSHOT_INTERVAL]) == ({(): 1000.0}, {(): 60.0})
