@@ -10,6 +10,7 @@ from collections import defaultdict
 from dataclasses import replace
 
 from infctl.client.local.plan import POOL, Layout
+from tests.simulation import invariants
 from tests.simulation.engines import COSTS, LOAD_SECONDS, Engines, is_gateway, on_host, read_launch
 from tests.simulation.system import clocks, kernel, network
 from tests.soak.faults import ETCD, Injector
@@ -75,12 +76,13 @@ class SimulatedInjector(Injector):
 
 
 class SimulatedJudge(Judge):
-    """Also checks that no stream waits while a ready group has room for it."""
+    """Also checks that no stream waits while a ready group has room for it, and that the invariants hold."""
 
     def __init__(self, *arguments) -> None:
         super().__init__(*arguments)
         self._engines = Engines()
         self._without_room: dict[str, list[Span]] = defaultdict(list)  # by pool
+        invariants.install(self._report.add_problem)
 
     async def _list_serving(self) -> list[str]:
         self._engines.sample()
