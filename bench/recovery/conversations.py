@@ -1,6 +1,6 @@
 """Measures what agents get done through a restart, a crash and full caches, beside sglang-router.
 
-`python -m bench.run conversations [--only LETTERS] [--gateways N] [--quick]`, about six minutes for each event
+`python -m bench.run conversations [--only LETTERS] [--gateways N] [--plot FILE] [--quick]`, about six minutes an event
 
   a  48 agents on three replicas with ample caches, and one replica is restarted
   b  the same with caches that are 70 % full, and one replica dies and loads for 100 s
@@ -9,6 +9,8 @@
 An agent sends its whole conversation, reads 60 tokens, runs a tool for 2 s on average and appends 50 tokens. Contexts
 begin at 12,000 tokens, and the simulated engines prefill 7,000 a second. Both are a tenth of production's, so the times
 are production's. The two routers run at the same time, each with its own engines and agents.
+
+`--plot` draws the steps a second through event b as an SVG.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ import aiohttp
 
 from bench.harness import peers, verdict
 from bench.harness.report import make_report
+from bench.recovery.rate_plot import Line, draw_plot
 from tests.simulation.agents import Agents
 from tests.simulation.fleets import MODEL, Control, Fleet, Infctl
 from tests.simulation.scenario import REFERENCE_COSTS, Outcome, Scenario, run_scenario
@@ -39,6 +42,8 @@ WARM_UP_SECONDS = 70.0  # the first steps of all agents take half of it
 WINDOW_SECONDS = 20.0  # of a rate; about three steps of each agent
 SHORT_LOAD_SECONDS = 20.0  # where the time of a load makes no difference
 CROWDED_SECONDS = 130.0  # before replicas are added; longer than a turn
+EVENT_SECONDS = 185  # a load of 100 s, and the rate a minute after it
+PLOT_WINDOW_SECONDS = 10  # longer than a step, so that waves of steps even out
 
 
 class Router(Control):
@@ -138,14 +143,14 @@ def _make_event(letter: str, marks: Marks) -> Scenario:
         engine_args=(*REFERENCE_COSTS, "--max-total-tokens", str(cache_tokens)),
         load_seconds=100.0 if letter == "b" else SHORT_LOAD_SECONDS,
         warm_up_seconds=WARM_UP_SECONDS,
-        seconds=185.0,
+        seconds=EVENT_SECONDS,
     )
     if letter == "c":
         return replace(scenario, replicas=2, agents=replace(agents, count=36), late_agents=18, seconds=235.0)
     return scenario
 
 
-async def _measure(letter: str, kind: type[Fleet], gateways: int, *, quick: bool) -> dict[str, Any]:
+async def _measure(letter: str, kind: type[Fleet], gateways: int, *, quick: bool) -> tuple[Outcome, Marks]:
     marks = Marks()
     scenario = replace(_make_event(letter, marks), gateways=gateways)
     if quick:
@@ -153,7 +158,7 @@ async def _measure(letter: str, kind: type[Fleet], gateways: int, *, quick: bool
         scenario = replace(scenario, agents=small, load_seconds=2, warm_up_seconds=10, seconds=10)
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         outcome = await run_scenario(scenario, kind, Path(folder))
-    return _summarise(letter, outcome, marks)
+    return outcome, marks
 
 
 def _summarise(letter: str, outcome: Outcome, marks: Marks) -> dict[str, Any]:
@@ -199,14 +204,43 @@ def _judge(letter: str, figures: dict[str, Any]) -> list[dict[str, Any]]:
     return [verdict.judge(f"({letter}) {what}", [figure], bound) for what, figure, bound in rows]
 
 
+def _draw_crash(runs: dict[str, tuple[Outcome, Marks]]) -> str:
+    """A rate is that of the seconds before its point, so that no line falls before the crash."""
+    lines = []
+    for name, (outcome, marks) in runs.items():
+        times = range(-int(WINDOW_SECONDS), EVENT_SECONDS, 2)
+        rates = {end: outcome.measure_rate(end - PLOT_WINDOW_SECONDS, end) for end in times}
+        lines.append(Line(name, rates, marks.back))
+    title = "48 agents lose one of three simulated replicas, with caches 70 % full"
+    return draw_plot(lines, title, f"Steps a second ({PLOT_WINDOW_SECONDS} s average)")
+
+
+def _check_plot(name: str, letters: str) -> Path:
+    """Return the plot's file, or exit now if drawing it would fail after minutes."""
+    file = Path(name)
+    if file.suffix != ".svg" or not file.parent.is_dir():
+        raise SystemExit("--plot needs a FILE.svg in a folder that exists")
+    if "b" not in letters:
+        raise SystemExit("--plot draws event b; add it to --only")
+    if why := peers.absent(ROUTER):
+        raise SystemExit(f"--plot needs {ROUTER} ({why})")
+    return file
+
+
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     options = dict(pairwise(args))
     kinds: dict[str, type[Fleet]] = {"infctl": Infctl} | ({} if peers.absent(ROUTER) else {ROUTER: Router})
+    letters = "b" if quick else options.get("--only", "abc")
+    gateways = int(options.get("--gateways", 1))
+    plot_file = _check_plot(options.get("--plot", ""), letters) if "--plot" in args else None
     results = {}
     verdicts = []
-    for letter in "b" if quick else options.get("--only", "abc"):
-        runs = (_measure(letter, kind, int(options.get("--gateways", 1)), quick=quick) for kind in kinds.values())
-        results[letter] = dict(zip(kinds, await asyncio.gather(*runs), strict=True))
+    for letter in letters:
+        measurements = (_measure(letter, kind, gateways, quick=quick) for kind in kinds.values())
+        runs = dict(zip(kinds, await asyncio.gather(*measurements), strict=True))
+        results[letter] = {name: _summarise(letter, outcome, marks) for name, (outcome, marks) in runs.items()}
+        if letter == "b" and plot_file:
+            plot_file.write_text(_draw_crash(runs))
         verdicts += _judge(letter, results[letter]["infctl"])
     report = make_report(results, list(kinds))
     report["versions"][ROUTER] = peers.version(ROUTER) if ROUTER in kinds else f"absent: {peers.absent(ROUTER)}"
