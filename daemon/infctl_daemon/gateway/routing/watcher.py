@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 import structlog
 
+from infctl.domain.backoff import backoff
 from infctl.domain.errors import Compacted, ConfigError, StoreError
 from infctl.domain.routing.spares import Spares
 from infctl.ports.store import Alive, Events, Interrupted, KeyValue, Relist, Store, WatchItem
@@ -28,7 +29,6 @@ from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
 from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.log import error_fields, record_fields
 
 log = structlog.get_logger()
@@ -67,13 +67,17 @@ class RoutingWatcher(RoutingTable):
         self.peer_key = ""  # without it, other gateways would take one that started from its snapshot for dead
         self.revision = 0
         self.endpoints_revision = 0  # the table has every endpoint change up to it
-        self.endpoints_changed = asyncio.Event()
+        self.publish_requested = asyncio.Event()
         self.fresh_at = 0.0
         self.interrupted_at = -math.inf  # when a list or a watch last failed
         self.ready = asyncio.Event()
         self.on_replaced: Callable[[str], None] = lambda message: None
         self.on_gap: Callable[[], None] = lambda: None
         self.on_endpoint: Callable[[EndpointRecord], None] = lambda record: None
+
+    def publish_soon(self) -> None:
+        """Have this gateway's record written to etcd ahead of its schedule, because others act on it."""
+        self.publish_requested.set()
 
     @property
     def is_interrupted(self) -> bool:
@@ -313,7 +317,7 @@ class RoutingWatcher(RoutingTable):
     def _advance_endpoints_revision(self, revision: int) -> None:
         """Advance the endpoints' revision, which only their own watch can establish."""
         self.endpoints_revision = max(self.endpoints_revision, revision)
-        self.endpoints_changed.set()
+        self.publish_soon()
 
     def _list_known_keys(self, prefix: str) -> set[str]:
         if prefix == self._keys.endpoints:
