@@ -11,11 +11,12 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from infctl.client.connect import find_cluster
-from infctl.client.drill.parity import ENGINE_CHECK, ParityRun
+from infctl.client.drill.parity import ParityRun
 from infctl.client.drill.target import open_fresh_target, open_live_target
 from infctl.client.local.plan import Engine
 from infctl.config.documents.drill import find
 from infctl.domain.drill.model import Limits
+from infctl.domain.drill.parity import ENGINE_CHECK
 from infctl.domain.errors import StoreDenied
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode

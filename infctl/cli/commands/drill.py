@@ -13,6 +13,8 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.commands.dev import Engine, parse_engine
+from infctl.cli.commands.drill_check import command as check_command
+from infctl.cli.commands.drill_check import print_note
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, NoHeaders, Reason, TableFormat, Yes, check_output
 from infctl.cli.output.data import print_json, print_lines, print_yaml
@@ -107,6 +109,7 @@ def command() -> Any:
             "Commands": {
                 "ls": ("List the drills and their latest results.", lambda: leaf("ls", ls, LS)),
                 "run": ("Run drills and check the results.", lambda: leaf("run", run, RUN)),
+                "check": ("Check a running model, and write one report.", check_command),
                 "report": ("Show drill results.", lambda: leaf("report", report, REPORT)),
                 "abort": ("Stop the running drill.", lambda: leaf("abort", abort, ABORT)),
             }
@@ -176,7 +179,7 @@ def run(
                 for options in sorted({tuple(need.items()) for need in needs}):
                     batch = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]
                     if code != EXIT_INTERRUPTED:
-                        async with open_fresh_target(engine_kind, _print_note, **dict(options)) as target:
+                        async with open_fresh_target(engine_kind, print_note, **dict(options)) as target:
                             code = max(code, await _run_drills(batch, target, seed, output == "json"))
                 return code
             cluster_target = cluster_flags.resolve()
@@ -224,19 +227,19 @@ async def _run_drills(drills: list[Drill], target: DrillTarget, seed: int | None
 
     async def run_drill(drill: Drill, seed: int) -> Outcome:
         if drill.parity:
-            return await ParityRun(drill, target, _print_note).play()
-        return await DrillRun(drill, target, _print_note, seed).play()
+            return await ParityRun(drill, target, print_note).play()
+        return await DrillRun(drill, target, print_note, seed).play()
 
     code = 0
     for drill in drills:
         run_seed = secrets.randbelow(10_000) if seed is None else seed
-        _print_note(f"drill {drill.name}: {drill.title}" + (f" (--seed {run_seed})" if drill.draw else ""))
+        print_note(f"drill {drill.name}: {drill.title}" + (f" (--seed {run_seed})" if drill.draw else ""))
         try:
             outcome = await run_drill(drill, run_seed)
             for _ in range(MAX_RETRIES if not drill.promise.timed else 0):
                 if outcome.proves or outcome.interrupted:
                     break
-                _print_note("inconclusive; running it again")
+                print_note("inconclusive; running it again")
                 outcome = await run_drill(drill, run_seed)
         except InfctlError as error:
             if len(drills) == 1:
@@ -273,10 +276,6 @@ def show(drill_report: DrillReportView) -> None:
     if skipped := [check.name for check in status.checks if check.skipped]:
         verdict += f"; skipped: {io.printable(', '.join(skipped))}"
     io.out(io.paint(verdict, style))
-
-
-def _print_note(line: str) -> None:
-    io.err(io.paint(f"· {io.printable(line)}", "dim", io.stderr()))
 
 
 def report(

@@ -9,35 +9,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-import httpx
-
-from infctl.client.api.gateway_tls import list_certificates, make_context
 from infctl.client.drill.chat_server import ChatServer, Progress, RequestFailed
 from infctl.client.drill.doctor_watch import DoctorWatch
+from infctl.client.drill.servers import list_chat_endpoints, reach_engine, reach_gateway
 from infctl.client.drill.target import DrillTarget
 from infctl.client.ops.stream_batch import BatchRequest, carry_out
-from infctl.client.state.read import read_prefixes
-from infctl.config.host_address import dialable
 from infctl.domain.drill.model import Drill
 from infctl.domain.drill.outcome import Outcome
-from infctl.domain.drill.parity import CHATS, MIGRATION, Answer, Chat, compare, divergence, reason_to_skip
+from infctl.domain.drill.parity import CHATS, ENGINE_CHECK, MIGRATION, Answer, Chat, compare, divergence, reason_to_skip
 from infctl.domain.drill.verdict import Check, Observations, RequestResult, check_findings, skipped_check
-from infctl.domain.errors import Conflict, StoreDenied
+from infctl.domain.errors import StoreDenied
 from infctl.domain.operations.bulk import Fate
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import decode
-from infctl.store.records.cluster import EndpointRecord, Secret, StreamRecord
-from infctl.store.records.gateways import GatewayRecord
+from infctl.store.records.cluster import StreamRecord
 
-CONNECT_SECONDS = 5.0  # all other waits for a server end with the drill's own limit
 CHUNKS_BEFORE_MIGRATION = 3  # so that there are tokens to carry over
 POLL_SECONDS = 0.02
-ONE_TOKEN = {**CHATS[0].body, "max_tokens": 1}
-ENGINE_CHECK = "comparison with the engine's own chat route"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,26 +79,12 @@ class ParityRun:
             interrupted=interrupted,
         )
 
-    def _make_client(self, gateways: Iterable[GatewayRecord] = ()) -> httpx.AsyncClient:
-        return httpx.AsyncClient(
-            timeout=httpx.Timeout(None, connect=CONNECT_SECONDS),
-            limits=httpx.Limits(max_keepalive_connections=0),  # an engine may close an idle one as it is reused
-            verify=make_context(self._target.ca, list_certificates(gateways)),
-            trust_env=False,
-        )
-
     async def _check_all(self, clients: contextlib.AsyncExitStack) -> None:
-        snapshot = await read_prefixes(self._target.store, self._target.keys, ("endpoints", "gateways"))
-        ready = [endpoint for _, endpoint in sorted(snapshot.endpoints.items()) if self._can_answer(endpoint)]
-        if not ready:
-            raise Conflict("no group of the pool is ready", reason="DrillRefused", hint="infctl get groups")
+        ready = await list_chat_endpoints(self._target)
         endpoint = ready[0]
-        # two clients, because an engine may have a gateway's address, but never its certificate
-        to_gateway = await clients.enter_async_context(self._make_client(snapshot.gateways.values()))
-        to_engine = await clients.enter_async_context(self._make_client())
-        gateway = await self._reach_gateway(to_gateway, snapshot.gateways.values(), endpoint)
+        gateway = await reach_gateway(self._target, endpoint, clients)
         try:
-            reference = await self._reach_engine(to_engine, endpoint)
+            reference = await reach_engine(self._target, endpoint, clients)
             self._checks.append(Check(ENGINE_CHECK, True, f"{gateway.name} against {reference.name}"))
         except RequestFailed as error:
             reference = gateway
@@ -123,42 +101,6 @@ class ParityRun:
             else:
                 self._on_progress(f"comparing: {chat.name}")
                 self._checks += await self._check_chat(servers, chat)
-
-    def _can_answer(self, endpoint: EndpointRecord) -> bool:
-        is_in_pool = endpoint.model == self._target.model and self._target.pool in ("", endpoint.pool)
-        return is_in_pool and endpoint.state == "ready" and endpoint.role in ("unified", "decode")
-
-    async def _reach_gateway(
-        self, http: httpx.AsyncClient, records: Iterable[GatewayRecord], endpoint: EndpointRecord
-    ) -> ChatServer:
-        """Return the first gateway that answers a chat on this group. Raises Conflict."""
-        headers = {**self._target.headers, "x-infctl-group": endpoint.group, "x-infctl-stream-ids": "on"}
-        failure = RequestFailed("no gateway is running")
-        for record in sorted(records, key=lambda record: record.gateway):
-            name = f"gateway/{record.gateway}"
-            gateway = ChatServer(
-                name=name, url=dialable(record.url), http=http, headers=headers, fields={"model": endpoint.model}
-            )
-            try:
-                await gateway.chat(ONE_TOKEN, Progress(), stream=True)
-                return gateway
-            except RequestFailed as error:
-                failure = error
-        hint = "set INFCTL_API_KEY to a valid key" if failure.status == 401 else "infctl get gateways"
-        raise Conflict(str(failure), reason="DrillRefused", hint=hint)
-
-    async def _reach_engine(self, http: httpx.AsyncClient, endpoint: EndpointRecord) -> ChatServer:
-        """Return the group's engine once it has answered a chat. Raises RequestFailed."""
-        if endpoint.role == "decode":
-            raise RequestFailed("neither engine of a prefill/decode pair answers a chat alone")
-        try:
-            secret = await self._target.store.get(self._target.keys.secret(endpoint.group))
-        except StoreDenied:
-            raise RequestFailed("reading an engine's key takes the admin role in etcd") from None
-        headers = {"authorization": f"Bearer {decode(Secret, secret.value).api_key}"} if secret else {}
-        engine = ChatServer(name=f"the engine of group/{endpoint.group}", url=endpoint.url, http=http, headers=headers)
-        await engine.chat(ONE_TOKEN, Progress(), stream=True)
-        return engine
 
     async def _check_chat(self, servers: _Servers, chat: Chat) -> list[Check]:
         try:

@@ -43,6 +43,12 @@ POLL_S = 0.5
 BURN_S = 3.0  # interval of error budget checks on a live cluster
 
 
+async def find_exhausted_budget(target: DrillTarget) -> str:
+    """Return an objective whose error budget is exhausted, for whatever reason, or ""."""
+    standings = (await read_slo(target.store, target.keys)).standings
+    return next((str(standing.objective.aim) for standing in standings if not standing.is_met), "")
+
+
 class DrillRun:
     """One drill on one cluster. `on_progress` receives progress messages."""
 
@@ -220,11 +226,12 @@ class DrillRun:
         """Wait for a stop condition and return its description."""
         spent = ""
         budget_checked_at = 0.0
+        stops_at_budget = self._target.cluster is None and self._drill.limits.stops_at_budget
         while True:
             await self._endpoints.change(POLL_S)
             noticed = self._observer.notices
-            if self._target.cluster is None and time.monotonic() >= budget_checked_at + BURN_S:
-                spent = await self._exhausted_budget()
+            if stops_at_budget and time.monotonic() >= budget_checked_at + BURN_S:
+                spent = await find_exhausted_budget(self._target)
                 budget_checked_at = time.monotonic()
             state = DrillState(
                 spent=spent,
@@ -235,11 +242,6 @@ class DrillRun:
             )
             if reason := stop(self._drill.limits, state):
                 return reason
-
-    async def _exhausted_budget(self) -> str:
-        """Return an objective whose error budget is exhausted, for whatever reason, or ""."""
-        standings = (await read_slo(self._target.store, self._target.keys)).standings
-        return next((str(standing.objective.aim) for standing in standings if not standing.is_met), "")
 
     def _mark(self, text: str) -> None:
         self._on_progress(text)

@@ -60,6 +60,13 @@ class Which(StrEnum):
 WIRED = frozenset({Part.HOST, Part.WORKER_ETCD, Part.GATEWAY_ETCD, Part.TO_WORKER, Part.FROM_WORKER})
 PAIRED = frozenset({Part.PREFILL, Part.DECODE, Part.KV_TRANSFER})  # these need its prefill/decode pairs
 LIVE_ROLLOUT_S = 4 * 3600.0  # every group of a real pool loads its model, one after the other
+REAL_LOAD_S = 3600.0  # as long as `infctl serve` lets a model load
+REAL_STREAM_S = 4.0  # a stream must outlast the choice of a target and the daemon's signal
+REAL_STREAMS = 8  # so that the busiest of a few groups has two
+UNMEASURED_TOKENS = 256  # a few seconds on a GPU, and less than the minute that a drill waits on a CPU
+MAX_REAL_TOKENS = 1024
+STORED_PROMPT_WORDS = 320  # a KV store loads no prefix below 256 tokens
+STORED_PROMPT_CONTEXT = 4096  # holds that prompt and its answer, even at one token for each byte
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,10 +102,14 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The blast radius: how many groups may be down at once, and the drill's timeout."""
+    """The blast radius: how many groups may be down at once, and the drill's timeout.
+
+    `stops_at_budget`: on a live cluster, the drill stops when an error budget is exhausted.
+    """
 
     groups: int = 1
     seconds: float = 120.0
+    stops_at_budget: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,3 +207,22 @@ def for_live(drill: Drill, *, exact: bool) -> Drill:
     """Adapt a drill to a cluster that has other clients."""
     limits = replace(drill.limits, seconds=LIVE_ROLLOUT_S) if drill.replicated else drill.limits
     return replace(drill, limits=limits, promise=replace(drill.promise, exact=exact, alone=False))
+
+
+def for_real_model(drill: Drill, *, stream_rate: float | None, context_length: int, has_kv_store: bool) -> Drill:
+    """Adapt a kill to a model of any size and speed. `stream_rate` is the tokens a second of one stream, if known.
+
+    Times are reported, but not judged. An exhausted error budget does not stop the drill: that would not take the kill
+    back, and the kill of an only replica exhausts one by itself.
+    """
+    wanted_tokens = UNMEASURED_TOKENS if stream_rate is None else round(stream_rate * REAL_STREAM_S)
+    tokens = min(max(wanted_tokens, drill.traffic.tokens), MAX_REAL_TOKENS, context_length // 4)
+    fills_store = has_kv_store and context_length >= STORED_PROMPT_CONTEXT
+    traffic = Traffic(
+        per_second=REAL_STREAMS,
+        tokens=tokens,
+        most=REAL_STREAMS,
+        prompt_words=STORED_PROMPT_WORDS if fills_store else 0,
+    )
+    limits = replace(drill.limits, seconds=REAL_LOAD_S, stops_at_budget=False)
+    return replace(drill, traffic=traffic, limits=limits, promise=replace(drill.promise, timed=False))

@@ -15,6 +15,7 @@ from infctl.domain.drill.verdict import Check, skipped_check
 
 NEAR_TIE = 0.5  # in log probability: two steps of bfloat16 for logits between 32 and 64
 EXCERPT_CHARACTERS = 40  # on each side of a difference
+ENGINE_CHECK = "comparison with the engine's own chat route"
 
 
 @dataclass(frozen=True, slots=True)
