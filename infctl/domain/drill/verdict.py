@@ -308,7 +308,9 @@ def _check_cleanup(expectations: Expectations, facts: Observations) -> Iterator[
     if any(hit.fault.part is Part.KV_STORE for hit in facts.hits):
         blocks_left = "not known" if facts.kv_left is None else f"{facts.kv_left} left"
         yield Check("no orphan or corrupt block in the KV store", facts.kv_left == 0, blocks_left)
-    yield Check(
-        "ended launches left nothing behind", not facts.left, f"{len(facts.left)} left", facts.left[:_MAX_EXAMPLES]
-    )
+    name = "ended launches left nothing behind"
+    if expectations.alone:
+        yield Check(name, not facts.left, f"{len(facts.left)} left", facts.left[:_MAX_EXAMPLES])
+    else:
+        yield skipped_check(name, "a drill does not see the processes of a live cluster")
     yield Check("all faults were reverted", not facts.undone, "; ".join(facts.undone) or "yes")
