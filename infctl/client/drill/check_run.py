@@ -19,6 +19,7 @@ import msgspec
 from infctl.client.diagnose.cluster_doctor import examine_cluster
 from infctl.client.diagnose.host_doctor import DoctorOptions, examine
 from infctl.client.drill import history
+from infctl.client.drill.crowd import MIN_FLOWING_STREAMS
 from infctl.client.drill.parity import ParityRun
 from infctl.client.drill.permission import allow_drills
 from infctl.client.drill.run import DrillRun, find_exhausted_budget
@@ -60,9 +61,12 @@ class CheckPlan:
 async def choose_kill(target: DrillTarget, snapshot: Snapshot, *, force: bool) -> Drill | PlanRefusal:
     """Return the kill that suits the pool, or why there is none. Raises StoreError."""
     try:
-        replicas = len(await list_chat_endpoints(target))
+        endpoints = await list_chat_endpoints(target)
     except Conflict as error:
         return PlanRefusal(error.message, error.hint)
+    if sum(endpoint.max_running for endpoint in endpoints) < MIN_FLOWING_STREAMS:
+        return PlanRefusal(f"the pool cannot run {MIN_FLOWING_STREAMS} streams at once", "raise --max-running-requests")
+    replicas = len(endpoints)
     groups = sum(spec.pool == target.pool for spec in snapshot.groups.values())
     if replicas == 1 and groups > 1:
         return PlanRefusal("no other group is ready to take over the streams", "infctl get groups")

@@ -29,7 +29,7 @@ TICK_S = 0.05
 BURST_ARRIVAL_S = 1.5  # for a burst to fill the queues
 MAX_POOLED = 100  # httpx scans its whole pool for each request, which would hold a burst up for seconds
 OVERTAKERS = 2  # requests of each kind that must overtake a burst
-_MIN_FLOWING_STREAMS = 3  # streams with tokens
+MIN_FLOWING_STREAMS = 3  # streams with tokens
 TOOL_SECONDS = 0.5  # between two steps of a conversation
 COMPARED_CONVERSATIONS = 4  # their last steps run again; each may cost a whole prefill
 _WORDS = range(100, 356)  # ids that every vocabulary has
@@ -150,7 +150,7 @@ class LoadGenerator:
 
     def _count_tokens(self, tokens: int) -> None:
         self._tokens_by_bucket[int((time.monotonic() - self._options.began) / BUCKET_S)] += tokens
-        if not self._flowing and sum(client.tokens > 0 for client in self._running.values()) >= _MIN_FLOWING_STREAMS:
+        if not self._flowing and sum(client.tokens > 0 for client in self._running.values()) >= MIN_FLOWING_STREAMS:
             self._flowing = True
             emit(kind="flowing")
 
