@@ -38,11 +38,11 @@ from infctl.domain.drill.plan import PlanRefusal
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.store.stamp import now_text
 from infctl.view.doctor.host_report import HostCheckView
-from infctl.view.drill import check_steps as steps
 from infctl.view.drill.check_report import Result, StepView, build_document, describe_setup, list_nodes
 from infctl.view.drill.report import report as build_drill_report
 from infctl.view.models.resources import Metadata
 from infctl.view.redact import is_secret
+from infctl.view.reports import check_steps as steps
 from infctl.view.state.snapshot import Snapshot
 
 VERIFY_SECONDS = 3600.0  # as for `infctl kv verify`

@@ -11,7 +11,7 @@ from infctl.client.drill.servers import list_chat_endpoints, reach_engine, reach
 from infctl.client.drill.target import DrillTarget
 from infctl.domain.drill.parity import MIGRATION
 from infctl.domain.errors import DeadlineExceeded, InfctlError
-from infctl.view.drill.check_steps import Throughput
+from infctl.view.reports.check_steps import Throughput
 
 STREAMS = 16  # a batch, but few enough for one Python process to read at a GPU's speed
 TOKENS = 128  # so that decoding outweighs the prefill

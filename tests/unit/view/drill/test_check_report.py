@@ -11,10 +11,10 @@ from infctl.domain.drill.verdict import Check, Observations, skipped_check
 from infctl.store.records.cluster import GroupSpec, PoolSpec
 from infctl.store.records.kv_store import KvStore
 from infctl.view.doctor.host_report import HostCheckView
-from infctl.view.drill import check_steps as steps
 from infctl.view.drill.check_report import Result, StepView, build_document, describe_setup
 from infctl.view.models.resources import Metadata
 from infctl.view.models.specs import kv_store_spec
+from infctl.view.reports import check_steps as steps
 from infctl.view.reports.kv_store import KvFolderView, KvStoreReportView, KvStoreStatusView
 from infctl.view.state.snapshot import Snapshot
 
