@@ -328,6 +328,9 @@ SESSIONS: dict[str, str] = {
         drill run kill-rank
         drill run flood
         ! drill run""",
+    "drill.check": """
+        drill check --yes -f .
+        ! drill check -f .""",
     "drill.report": """
         drill report
         ! drill report kill-rank""",

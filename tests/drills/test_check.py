@@ -80,6 +80,9 @@ def test_what_cannot_run_is_skipped_and_says_how_to_enable_it(tmp_path):
     home = Home(tmp_path)
     with serving(home, *ONE_REPLICA, "--api-key", API_KEY):
         launches = read_launches(home)
+        unconfirmed = home.run("drill", "check", "--force", "-f", str(tmp_path / "report.json"))
+        assert unconfirmed.returncode == 2 and "--yes" in unconfirmed.stderr
+        assert "all requests wait" in unconfirmed.stderr and not (tmp_path / "report.json").exists()
         (tmp_path / "file").touch()
         unwritable = home.run("drill", "check", "--force", "--yes", "-f", str(tmp_path / "file/report.json"))
         assert (unwritable.returncode, unwritable.stdout) == (2, "")
