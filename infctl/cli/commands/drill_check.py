@@ -22,7 +22,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.model import Drill
 from infctl.domain.drill.plan import PlanRefusal
 from infctl.domain.errors import UsageError
-from infctl.view.drill.check_report import PREFIXES, Result, StepView, summarize
+from infctl.view.drill.check_report import PREFIXES, StepView, summarize
 
 HELP = """Check a running model, and write one report to attach to a bug report.
 
@@ -40,7 +40,7 @@ Examples:
   infctl drill check --context prod --pool llama --dry-run
 """
 
-_COLOURS = {Result.PASSED: "green", Result.MEASURED: "green", Result.FAILED: "red"}
+_COLOURS = {"passed": "green", "measured": "green", "failed": "red"}
 _INDENT = " " * 21  # the width of a step's result and name
 
 
@@ -108,14 +108,14 @@ async def _play(run: CheckRun, path: Path) -> int:
     finally:
         results = [step.result for step in run.steps.values()]
         io.out(f"{summarize(results)}; the report is {io.printable(str(path))}")
-    return 1 if Result.FAILED in results else 0
+    return 1 if "failed" in results else 0
 
 
 def _show_step(step: StepView) -> None:
     label = io.paint(f"{step.result.upper():<8}", _COLOURS.get(step.result, "yellow"))
     io.out(f"{label} {step.name:<11} {io.printable(step.message)}")
     for step_check in step.checks:
-        if step_check.result is not Result.PASSED:
+        if step_check.result != "passed":
             io.out(_INDENT + io.printable(f"{step_check.result}: {step_check.name}: {step_check.seen}"))
     if step.hint:
         io.out(f"{_INDENT}hint: {io.printable(step.hint)}")

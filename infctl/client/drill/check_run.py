@@ -38,7 +38,7 @@ from infctl.domain.drill.plan import PlanRefusal
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.store.stamp import now_text
 from infctl.view.doctor.host_report import HostCheckView
-from infctl.view.drill.check_report import Result, StepView, build_document, describe_setup, list_nodes
+from infctl.view.drill.check_report import StepView, build_document, describe_setup, list_nodes
 from infctl.view.drill.report import report as build_drill_report
 from infctl.view.models.resources import Metadata
 from infctl.view.redact import is_secret
@@ -100,7 +100,7 @@ class CheckRun:
         self._parity: Outcome | None = None
         self._stream_rate: float | None = None
         self.steps = {
-            name: StepView(name=name, result=Result.STOPPED, message="the run ended before this step did")
+            name: StepView(name=name, result="stopped", message="the run ended before this step did")
             for name in steps.STEPS
         }
 
@@ -195,11 +195,11 @@ async def _run_step(name: str, runner: Callable[[], Awaitable[StepView]]) -> Ste
     except InfctlError as error:
         if isinstance(error, Conflict) and not isinstance(error, GatewayFailed):
             return steps.skip(name, error.message, error.hint)
-        return StepView(name=name, result=Result.FAILED, message=error.message, hint=error.hint or None)
+        return StepView(name=name, result="failed", message=error.message, hint=error.hint or None)
     except Exception as error:  # a bug that new hardware brings out belongs in the report
         place = traceback.extract_tb(error.__traceback__)[-1]
         message = f"internal error: {type(error).__name__} in {Path(place.filename).name}, line {place.lineno}"
-        return StepView(name=name, result=Result.FAILED, message=message, hint="report this as a bug in infctl")
+        return StepView(name=name, result="failed", message=message, hint="report this as a bug in infctl")
 
 
 def _list_secrets(snapshot: Snapshot) -> list[str]:

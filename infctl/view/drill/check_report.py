@@ -8,8 +8,7 @@ from __future__ import annotations
 import platform
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from enum import StrEnum
-from typing import Any
+from typing import Any, Literal, TypeAlias, get_args
 
 import msgspec
 
@@ -25,17 +24,7 @@ from infctl.view.state.gpus import gpus_of
 from infctl.view.state.snapshot import Snapshot
 
 PREFIXES = ("nodes", "pools", "groups", "endpoints", "gateways")
-
-
-class Result(StrEnum):
-    """`measured` is a figure without a limit. `stopped`: it was interrupted, or never reached."""
-
-    PASSED = "passed"
-    MEASURED = "measured"
-    WARNING = "warning"
-    SKIPPED = "skipped"
-    FAILED = "failed"
-    STOPPED = "stopped"
+Result: TypeAlias = Literal["passed", "measured", "warning", "skipped", "failed", "stopped"]
 
 
 class StepCheckView(View, frozen=True, kw_only=True):
@@ -48,7 +37,10 @@ class StepCheckView(View, frozen=True, kw_only=True):
 
 
 class StepView(View, frozen=True, kw_only=True):
-    """One step. `hint` says how to enable it or what to do next. The keys of its `readings` may change."""
+    """One step. `hint` says how to enable it or what to do next. The keys of its `readings` may change.
+
+    `result` is measured for a figure without a limit, and stopped if the step was interrupted or never reached.
+    """
 
     name: str
     result: Result
@@ -172,7 +164,7 @@ def _describe_node(snapshot: Snapshot, name: str) -> CheckedNodeView:
 
 def summarize(results: Iterable[Result]) -> str:
     counts = Counter(results)
-    return ", ".join(f"{counts[result]} {result}" for result in Result if counts[result])
+    return ", ".join(f"{counts[result]} {result}" for result in get_args(Result) if counts[result])
 
 
 def build_document(

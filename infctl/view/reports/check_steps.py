@@ -29,7 +29,7 @@ KV_STORE = "kv-store"
 STEPS = (DOCTOR, NVML, PARITY, MOVE, THROUGHPUT, KILL, KV_STORE)
 
 _REACH_ENGINE = "run this as an admin, on a host that reaches the engines, for a pool without pairs"
-_DOCTOR_RESULTS = {"ok": Result.PASSED, "warn": Result.WARNING, "unknown": Result.SKIPPED, "bad": Result.FAILED}
+_DOCTOR_RESULTS: dict[str, Result] = {"ok": "passed", "warn": "warning", "unknown": "skipped", "bad": "failed"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,16 +50,16 @@ class Throughput:
 
 
 def skip(name: str, reason: str, hint: str, checks: Sequence[StepCheckView] = ()) -> StepView:
-    return StepView(name=name, result=Result.SKIPPED, message=reason, hint=hint or None, checks=list(checks))
+    return StepView(name=name, result="skipped", message=reason, hint=hint or None, checks=list(checks))
 
 
 def _judge(name: str, checks: list[StepCheckView], hint: str, message: str = "", readings: Any = None) -> StepView:
     """Pass the step unless one of its checks failed. The `hint` is for that case."""
-    has_failed = any(check.result is Result.FAILED for check in checks)
+    has_failed = any(check.result == "failed" for check in checks)
     counts = f"checks: {summarize(check.result for check in checks)}"
     return StepView(
         name=name,
-        result=Result.FAILED if has_failed else Result.PASSED,
+        result="failed" if has_failed else "passed",
         message=f"{message}; {counts}" if message else counts,
         hint=hint if has_failed else None,
         checks=checks,
@@ -96,8 +96,8 @@ def judge_nvml(findings: Sequence[HostCheckView], raw: dict[str, Any]) -> StepVi
 
 def _result_of(check: Check) -> Result:
     if check.skipped:
-        return Result.SKIPPED
-    return Result.PASSED if check.holds else Result.FAILED
+        return "skipped"
+    return "passed" if check.holds else "failed"
 
 
 def judge_parity(outcome: Outcome) -> StepView:
@@ -108,10 +108,10 @@ def judge_parity(outcome: Outcome) -> StepView:
         if check.name != MIGRATION.name
     ]
     if outcome.interrupted:
-        return StepView(name=PARITY, result=Result.STOPPED, message=outcome.facts.stopped)
+        return StepView(name=PARITY, result="stopped", message=outcome.facts.stopped)
     step = _judge(PARITY, checks, "infctl drill report parity shows where the answers differ")
     comparison = next((check for check in checks if check.name == ENGINE_CHECK), None)
-    if step.result is Result.PASSED and comparison is not None and comparison.result is Result.SKIPPED:
+    if step.result == "passed" and comparison is not None and comparison.result == "skipped":
         return skip(PARITY, comparison.seen, _REACH_ENGINE, checks)
     return step
 
@@ -120,12 +120,12 @@ def judge_move(parity: Outcome, replicas: int) -> StepView:
     """The move is the last chat of the parity drill."""
     migration = next((check for check in parity.checks if check.name == MIGRATION.name), None)
     if migration is None:
-        return StepView(name=MOVE, result=Result.STOPPED, message="the parity drill ended before its move")
+        return StepView(name=MOVE, result="stopped", message="the parity drill ended before its move")
     hint = "infctl drill run parity tries it again"
     if replicas < 2:
         hint = "serve the model with --replicas 2"
     result = _result_of(migration)
-    return StepView(name=MOVE, result=result, message=migration.seen, hint=None if result is Result.PASSED else hint)
+    return StepView(name=MOVE, result=result, message=migration.seen, hint=None if result == "passed" else hint)
 
 
 def judge_throughput(throughput: Throughput) -> StepView:
@@ -142,14 +142,14 @@ def judge_throughput(throughput: Throughput) -> StepView:
         "gatewayTokensPerSecond": [round(rate, 1) for rate in throughput.gateway_rates],
         "engineTokensPerSecond": [round(rate, 1) for rate in throughput.engine_rates],
     }
-    return StepView(name=THROUGHPUT, result=Result.MEASURED, message=message, readings=readings)
+    return StepView(name=THROUGHPUT, result="measured", message=message, readings=readings)
 
 
 def judge_kill(outcome: Outcome) -> StepView:
     facts = outcome.facts
     if outcome.interrupted:
         hint = "the killed group restarts by itself; infctl get groups" if facts.hits else None
-        return StepView(name=KILL, result=Result.STOPPED, message=facts.stopped, hint=hint)
+        return StepView(name=KILL, result="stopped", message=facts.stopped, hint=hint)
     checks = [
         StepCheckView(name=check.name, result=_result_of(check), seen=check.seen, detail=list(check.detail))
         for check in outcome.checks
@@ -172,7 +172,7 @@ def judge_kv_store(report: KvStoreReportView) -> StepView:
         problems.append(f"{len(contents.corrupt)} of {contents.blocks} blocks are corrupt")
     if problems:
         hint = status.hint or f"infctl kv verify {report.metadata.name}"
-        return StepView(name=KV_STORE, result=Result.FAILED, message="; ".join(problems), hint=hint)
+        return StepView(name=KV_STORE, result="failed", message="; ".join(problems), hint=hint)
     if contents is None:
         return skip(KV_STORE, status.problem or "", "run this on a host of the pool, as root or the engines' user")
     if not contents.blocks:
@@ -181,4 +181,4 @@ def judge_kv_store(report: KvStoreReportView) -> StepView:
     if not status.reused:
         hint = "send one prompt of 256 tokens or more to two groups, with the header x-infctl-group"
         return skip(KV_STORE, f"{verified}, but no engine is known to have loaded one", hint)
-    return StepView(name=KV_STORE, result=Result.PASSED, message=f"{verified}, and engines have loaded from the store")
+    return StepView(name=KV_STORE, result="passed", message=f"{verified}, and engines have loaded from the store")

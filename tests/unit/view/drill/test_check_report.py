@@ -11,7 +11,7 @@ from infctl.domain.drill.verdict import Check, Observations, skipped_check
 from infctl.store.records.cluster import GroupSpec, PoolSpec
 from infctl.store.records.kv_store import KvStore
 from infctl.view.doctor.host_report import HostCheckView
-from infctl.view.drill.check_report import Result, StepView, build_document, describe_setup
+from infctl.view.drill.check_report import StepView, build_document, describe_setup
 from infctl.view.models.resources import Metadata
 from infctl.view.models.specs import kv_store_spec
 from infctl.view.reports import check_steps as steps
@@ -43,7 +43,7 @@ def test_the_report_keeps_flags_but_no_secret_prompt_or_answer():
     answers = [Answer([1], [2], "stop", content=content) for content in ("planted6", "planted7")]
     differing = steps.judge_parity(parity(compare("question", *answers, {}, exact=False)))
     errors = ("cannot read planted-value", 'answered 400: {"messages": "planted8"}', "no answer at 10.1.2.3")
-    failures = [StepView(name="kill", result=Result.FAILED, message=error) for error in errors]
+    failures = [StepView(name="kill", result="failed", message=error) for error in errors]
     text = json.dumps(build_document(METADATA, setup, [differing, *failures], ["planted-value"]))
     assert "planted" not in text and "10.1.2.3" not in text
     assert all(kept in text for kept in ("llama", "float32", "--hf-token", "NOTE", "parsed differently"))
@@ -52,18 +52,18 @@ def test_the_report_keeps_flags_but_no_secret_prompt_or_answer():
 def test_parity_is_skipped_without_the_engine_and_a_move_is_judged_apart():
     without_engine = skipped_check(ENGINE_CHECK, "it takes the admin role")
     outcome = parity(without_engine, Check("question, whole", True, "equal"), Check("migration", False, "differs"))
-    assert steps.judge_parity(outcome).result is Result.SKIPPED
-    assert steps.judge_move(outcome, replicas=2).result is Result.FAILED
-    assert steps.judge_parity(parity(without_engine, Check("question", False, "differs"))).result is Result.FAILED
+    assert steps.judge_parity(outcome).result == "skipped"
+    assert steps.judge_move(outcome, replicas=2).result == "failed"
+    assert steps.judge_parity(parity(without_engine, Check("question", False, "differs"))).result == "failed"
 
 
 @pytest.mark.parametrize(
     ("answers", "result"),
     [
-        ({"driver": "unknown", "disk": "ok"}, Result.SKIPPED),
-        ({"driver": "ok", "nvml": "unknown"}, Result.SKIPPED),
-        ({"driver": "bad", "nvml": "unknown"}, Result.FAILED),
-        ({"driver": "ok", "nvml": "ok", "kernel-log": "unknown"}, Result.PASSED),
+        ({"driver": "unknown", "disk": "ok"}, "skipped"),
+        ({"driver": "ok", "nvml": "unknown"}, "skipped"),
+        ({"driver": "bad", "nvml": "unknown"}, "failed"),
+        ({"driver": "ok", "nvml": "ok", "kernel-log": "unknown"}, "passed"),
     ],
 )
 def test_nvml_passes_only_if_it_answered(answers, result):
@@ -82,13 +82,13 @@ def folder(blocks, corrupt=()):
 @pytest.mark.parametrize(
     ("changes", "result"),
     [
-        ({}, Result.PASSED),
-        ({"reused": False}, Result.SKIPPED),
-        ({"contents": folder(0)}, Result.SKIPPED),
-        ({"contents": None, "problem": "permission denied"}, Result.SKIPPED),
-        ({"contents": folder(2, corrupt=["b1"])}, Result.FAILED),
-        ({"groups": {"a": None}}, Result.FAILED),
-        ({"warning": "the KV layout cannot be stored"}, Result.FAILED),
+        ({}, "passed"),
+        ({"reused": False}, "skipped"),
+        ({"contents": folder(0)}, "skipped"),
+        ({"contents": None, "problem": "permission denied"}, "skipped"),
+        ({"contents": folder(2, corrupt=["b1"])}, "failed"),
+        ({"groups": {"a": None}}, "failed"),
+        ({"warning": "the KV layout cannot be stored"}, "failed"),
     ],
 )
 def test_the_kv_store_passes_only_if_sound_blocks_were_loaded(changes, result):
@@ -100,4 +100,4 @@ def test_the_kv_store_passes_only_if_sound_blocks_were_loaded(changes, result):
         status=KvStoreStatusView(**healthy | changes),
     )
     step = steps.judge_kv_store(report)
-    assert step.result is result and bool(step.hint) == (result is not Result.PASSED)
+    assert step.result == result and bool(step.hint) == (result != "passed")
