@@ -16,6 +16,7 @@ import msgspec
 from infctl.config.documents.drill import DrillDocument
 from infctl.view.doctor.cluster_report import ClusterReportView
 from infctl.view.doctor.host_report import HostReportView
+from infctl.view.drill.check_report import CheckReportView
 from infctl.view.drill.listing import DrillKindView
 from infctl.view.drill.report import DrillReportView
 from infctl.view.explain.explanation import ExplanationView
@@ -86,6 +87,7 @@ def schemas() -> dict[str, dict[str, Any]]:
         "revisions.json": _define_list("RevisionList", RevisionView),
         "losses.json": _define_list("LossList", LossView),
         "objectives.json": _define_list("ObjectiveList", ObjectiveView),
+        "check-report.json": CheckReportView,
         "drills.json": _define_list("DrillList", DrillKindView),
         "drill-reports.json": _define_list("DrillReportList", DrillReportView),
         "stream-outcomes.json": _define_list("StreamOutcomeList", StreamOutcomeView),
