@@ -83,12 +83,15 @@ groups:
           summary: A model would not survive the loss of its busiest group
           description: "Streams of {{ $labels.model }} would fail or pause for more than 10 s, or its conversations would outgrow the caches. Run infctl plan for details."
       - alert: InfctlGroupDown
-        expr: infctl_node_group_phase{phase=~"failed|ending|backoff|spawning|loading|canary"} == 1
+        # each retry changes the phase and passes through "claiming", which must not start the wait again
+        expr: |
+          max without (phase) (max_over_time(infctl_node_group_phase{phase=~"failed|ending|backoff|spawning|loading|canary"}[5m]))
+            unless ignoring (phase) infctl_node_group_phase{phase=~"ready|idle"}
         for: 20m
         labels: {severity: warn}
         annotations:
           summary: A group has not become ready
-          description: "{{ $labels.group }} (pool {{ $labels.pool }}) is {{ $labels.phase }}: infctl explain group/{{ $labels.group }}"
+          description: "{{ $labels.group }} (pool {{ $labels.pool }}) is down: infctl explain group/{{ $labels.group }}"
       - alert: InfctlGroupRestarts
         expr: increase(infctl_node_group_restarts_total[1h]) > 3
         labels: {severity: warn}

@@ -124,6 +124,26 @@ def test_only_pools_in_trouble_raise_alerts(tmp_path: Path) -> None:
     assert code == 0, output
 
 
+def test_group_is_down_although_its_retries_change_its_phase(tmp_path: Path) -> None:
+    phases_by_group = {
+        "retried": ["failed", "loading", "loading", "claiming"] * 7,
+        "recovered": ["failed", "loading"] * 12 + ["ready"] * 4,
+        "downloading": ["claiming"] * 28,
+    }
+    series = []
+    for group, phases in phases_by_group.items():
+        for phase in sorted(set(phases)):
+            values = " ".join("1" if current == phase else "stale" for current in phases)
+            series.append({"series": f'infctl_node_group_phase{{group="{group}",phase="{phase}"}}', "values": values})
+    firing = {"expr": 'count by (group) (ALERTS{alertname="InfctlGroupDown",alertstate="firing"})', "eval_time": "25m"}
+    expected = [{"labels": '{group="retried"}', "value": 1}]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing | {"exp_samples": expected}]}
+    file = tmp_path / "test.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(path) for path in RULES], "tests": [test]}))
+    code, output = promtool("test", "rules", file)
+    assert code == 0, output
+
+
 def test_alerts_for_dead_hosts_dead_clusters_and_old_backups(tmp_path: Path) -> None:
     """Each case is a cluster of its own, with one sample per minute. Faults begin after five minutes."""
     alive, dead = "1x60", "1x5 0x55"
