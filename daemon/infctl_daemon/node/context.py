@@ -117,6 +117,7 @@ class NodeContext:
     gpu_doubts: dict[str, GpuSuspicion] = field(default_factory=dict)  # by launch
     kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
     kv_store_failures: dict[str, int] = field(default_factory=dict)  # that a KV store may explain, by launch hash
+    errors_without_kv_store: dict[str, str] = field(default_factory=dict)  # of failed starts, by launch hash
     kv_memory_users: dict[str, str] = field(default_factory=dict)  # the pools of launches with a store in memory
     gpus: GpuPort = field(default_factory=NoGpus)
     hub: HubSettings = HubSettings()

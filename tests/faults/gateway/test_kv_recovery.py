@@ -110,6 +110,24 @@ async def test_store_in_memory_goes_with_its_pool(tmp_path):
         await until(lambda: not folder.exists(), 60, "the folder is removed")
 
 
+async def test_store_is_not_blamed_for_starts_that_fail_without_it_too(tmp_path):
+    """The third start goes without the store. The sixth must not."""
+    broken = tmp_path / "broken"
+    async with running(tmp_path, "a", tp=1, sim=("--sim-fail-start-if", str(broken)), pool=IN_MEMORY) as cluster:
+        await asyncio.sleep(1)
+        await watch(cluster.url, body(prompt_of("kept"), 4))
+        broken.touch()
+        (await cluster.rank("a", 0)).kill()
+
+        async def has_kept_failing():
+            return (await cluster.status("a")).failed_starts == 5
+
+        await until(has_kept_failing, 200, "the starts have failed", every=0.5)
+        broken.unlink()
+        await cluster.ready("a")
+        assert (await watch(cluster.url, body(prompt_of("kept"), 4))).cached == STORED
+
+
 async def test_size_0_needs_the_path_of_memory(tmp_path):
     async with running(tmp_path, ()) as cluster:
         with pytest.raises(AssertionError, match="only a store in memory"):

@@ -92,9 +92,14 @@ def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:
     """Decide whether the next launch with these settings goes without the store, now that this one was killed."""
     failures = context.kv_store_failures
     settings = launch.settings_hash
+    if launch.checked:
+        context.errors_without_kv_store.pop(settings, None)
+    elif not launch.kv_identity and launch.exception:
+        context.errors_without_kv_store[settings] = launch.exception
+    has_other_cause = context.errors_without_kv_store.get(settings) == launch.exception
     if launch.kv_identity and kv_store.is_in_traceback(log):
         failures[settings] = MAX_FAILED_STARTS
-    elif launch.kv_identity and not launch.checked:
+    elif launch.kv_identity and not launch.checked and not has_other_cause:
         failures[settings] = failures.get(settings, 0) + 1
     elif launch.kv_identity or not launch.checked:  # it starts with the store, or fails without it too
         failures.pop(settings, None)
