@@ -61,6 +61,21 @@ async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes:
         await wait_until_clean(cluster)
 
 
+async def test_pool_stays_failed_while_its_group_is_tried_again(tmp_path: Path) -> None:
+    broken = tmp_path / "broken"
+    async with templated(tmp_path, nodes=1) as cluster:
+        await cluster.apply_pool(1, cluster.template("--sim-fail-start-if", str(broken)))
+        (name,) = await cluster.settled()
+        broken.touch()
+        (await cluster.rank(name, 0)).send_signal(signal.SIGSEGV)
+        await until(lambda: cluster.events("rollout.failed"), 60, "the pool has failed")
+        await asyncio.sleep(30)
+        assert len(await cluster.events("group.failed")) > 3
+        assert len(await cluster.events("rollout.failed")) == 1
+        broken.unlink()
+        await cluster.settled()
+
+
 async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -> None:
     async with hosts_cluster(tmp_path, ("a", "b")) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b")))

@@ -25,6 +25,7 @@ from infctl.domain.operations.planner.report import (
 )
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, Sleep, SleepState, State
 from infctl.domain.operations.planner.steps import Stage, Steps
+from infctl.domain.operations.planner.timers import Timers
 
 EVIDENCE_INTERVAL = 15.0  # every gateway and daemon receives each change of a status
 NO_BUDGET = "budgets.disruptions is 0, so no group that serves may be drained"
@@ -152,7 +153,15 @@ def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tu
     # with nothing to revert, the controller keeps trying, and the state changes again if it succeeds
     groups = [group for replicas in rollout.roles.values() for group in replicas.new]
     groups += [g for role, replicas in rollout.roles.items() if steps.outcomes[role].unplaced for g in replicas.evicted]
-    broken = any(group.phase == Phase.FAILED for group in groups)
-    failed = not rollout.on_trial and (rollout.is_overdue() or broken)
+    broken = [group for group in groups if _is_broken(group, rollout.context.timers)]
+    failed = not rollout.on_trial and (rollout.is_overdue() or bool(broken))
     state = State.FAILED if failed else State.PROGRESSING
     return state, waiting or describe_progress(rollout.roles), hint
+
+
+def _is_broken(group: Group, timers: Timers) -> bool:
+    """A failed group stays broken during its daemon's retries, or each of them would change the pool's state twice."""
+    has_failed = group.phase == Phase.FAILED
+    if group.ready or group.drained_by:
+        return has_failed
+    return timers.has_happened(("failed since ready", group.name), has_failed)
