@@ -39,6 +39,7 @@ class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
     log: str = ""
     process: str = ""
     key_digest: str = ""
+    has_served: bool = False
 
 
 def log_path(folder: Path, launch: str) -> Path:
@@ -60,16 +61,22 @@ def read(folder: Path, group: str) -> list[ExitRecord]:
 
 
 def write(folder: Path, record: ExitRecord) -> None:
-    """Write the record unless one exists, and prune all but the newest ten with their logs. Raises OSError."""
+    """Write the record unless one exists, and prune all but the newest ten with their logs. Raises OSError.
+
+    The last launch that served is kept too: its log says why the group went down, and ten retries take only a minute.
+    """
     records_dir = _records_dir(folder, record.group)
     if (records_dir / f"{record.launch}.json").exists():
         return
     write_durably(records_dir / f"{record.launch}.json", msgspec.json.encode(record))
     # the new record comes first, also if the clock has been set back
     records = sorted(read(folder, record.group), key=lambda ended: ended.launch != record.launch)
-    for old in records[MAX_RECORDS:]:
-        (records_dir / f"{old.launch}.json").unlink(missing_ok=True)
-    _drop_logs(folder, record.group, {ended.launch for ended in records[:MAX_RECORDS]})
+    served = [ended for ended in records if ended.has_served]
+    kept = {ended.launch for ended in (*records[:MAX_RECORDS], *served[:1])}
+    for old in records:
+        if old.launch not in kept:
+            (records_dir / f"{old.launch}.json").unlink(missing_ok=True)
+    _drop_logs(folder, record.group, kept)
 
 
 def prune_logs(folder: Path, group: str, current_launch: str) -> None:

@@ -14,7 +14,9 @@ from infctl.store.records.cluster import GroupStatus, NodeSpec, Restart
 from infctl.store.records.poison import PoisonRecord
 from infctl.store.stamp import ms_of, now_ms
 from infctl_daemon.engine.sim.model import write_model
+from infctl_daemon.proc.exit_records import MAX_RECORDS
 from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import running
 from tests.support.clusters.loopback_hosts import hosts_cluster
 from tests.support.clusters.noded import Noded, killed, node_cluster
 from tests.support.clusters.serve import Home, serving
@@ -74,6 +76,21 @@ async def test_pool_stays_failed_while_its_group_is_tried_again(tmp_path: Path) 
         assert len(await cluster.events("rollout.failed")) == 1
         broken.unlink()
         await cluster.settled()
+
+
+async def test_log_of_the_crash_outlasts_the_failed_starts_after_it(tmp_path: Path) -> None:
+    broken = tmp_path / "broken"
+    async with running(tmp_path, "a", tp=1, sim=("--sim-fail-start-if", str(broken))) as cluster:
+        (crashed,) = await cluster.ready("a")
+        broken.touch()
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+
+        async def has_kept_failing() -> bool:
+            return (await cluster.status("a")).failed_starts > MAX_RECORDS
+
+        await until(has_kept_failing, 200, "the starts have failed", every=0.5)
+        code, log, errors = await cluster.cli("logs", "group/a", "--launch", crashed.launch)
+        assert code == 0 and log, errors
 
 
 async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -> None:

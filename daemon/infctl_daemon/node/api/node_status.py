@@ -140,7 +140,7 @@ class NodeReporter:
 
     def _describe_launch(self, record: ExitRecord, has_log: bool) -> dict[str, Any]:
         body: dict[str, Any] = msgspec.to_builtins(record)
-        del body["v"], body["key_digest"]
+        del body["v"], body["key_digest"], body["has_served"]
         if record.ended_at:
             body["state"] = "ended"
         else:

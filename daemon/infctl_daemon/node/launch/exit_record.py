@@ -50,6 +50,7 @@ async def save(
         ended_at=now_text(),
         log=str(exit_records.log_path(context.state_dir, name)),
         key_digest=digest(launch.api_key) if launch else "",
+        has_served=launch is not None and launch.checked,
     )
     try:
         await asyncio.to_thread(exit_records.write, context.state_dir, record)
