@@ -1,7 +1,8 @@
 """Rules for application faults: which process is affected, and when the GPU itself becomes suspect.
 
 Invariants: a process is judged once, however many lines it causes; faults of foreign processes are only recorded; a GPU
-is suspect after two faults in a day that no other GPU shared, since a shared fault points to software.
+is suspect after two faults in a day that no other GPU shared, since a shared fault points to software. So does a
+fault of another process that the GPU's workers outlive.
 """
 
 from __future__ import annotations
@@ -126,8 +127,9 @@ def _pids_on(pci: str, workers: tuple[tuple[str, int, str], ...]) -> set[int]:
     return {pid for worker_pci, pid, _ in workers if worker_pci == pci}
 
 
-def note_burst(transition: Transition, pci: str, at: float, replayed: bool) -> None:
+def note_burst(transition: Transition, line: KernelLine, at: float, replayed: bool) -> None:
     """Record an application fault; a second one within a day schedules a check for a suspect GPU."""
+    pci = line.pci
     if not pci:
         return
     before = tuple(start for start in transition.state.bursts.get(pci, ()) if abs(at - start) <= DAY)
@@ -136,16 +138,25 @@ def note_burst(transition: Transition, pci: str, at: float, replayed: bool) -> N
     starts = (*before, at)[-MAX_NAMES:]
     transition.change(bursts=bounded({**transition.state.bursts, pci: starts}, MAX_GPUS))
     if len(starts) >= 2:
-        check = (transition.state.time + SHARED_FAULT_SECONDS, replayed)
+        workers = _pids_on(pci, transition.state.workers) - {0} if line.pid is not None else set()
+        check = (transition.state.time + SHARED_FAULT_SECONDS, replayed, tuple(sorted(workers)))
         transition.change(suspects=bounded({**transition.state.suspects, pci: check}, MAX_GPUS))
+
+
+def _are_unharmed(state: Findings, pci: str, pids: tuple[int, ...]) -> bool:
+    """A pid in the log does not tell, because the daemon may know its workers by other pids."""
+    running = _pids_on(pci, state.workers)
+    return bool(pids) and all(pid in running and f"pid {pid}" not in state.judged for pid in pids)
 
 
 def check_suspects(transition: Transition) -> None:
     """Open a finding for each due GPU that had two faults which no other GPU shared."""
-    for pci, (due, replayed) in tuple(transition.state.suspects.items()):
+    for pci, (due, replayed, workers) in tuple(transition.state.suspects.items()):
         if due > transition.state.time:
             continue
         transition.change(suspects=without(transition.state.suspects, pci))
+        if _are_unharmed(transition.state, pci, workers):
+            continue
         elsewhere = [at for other, starts in transition.state.bursts.items() if other != pci for at in starts]
         unshared = [
             at

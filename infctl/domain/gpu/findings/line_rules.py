@@ -147,7 +147,7 @@ def _apply_meaning(transition: Transition, event: ev.LineSeen, key: str, meaning
     if fault_class is FaultClass.UNKNOWN and is_first:  # warn once, even if the text varies
         transition.warn("unknown-fault", line.pci, f"{key} is not in the catalogue: {line.text[:160]}")
     if not switch and line.xid in SUSPICIOUS_XIDS:
-        note_burst(transition, line.pci, event.at, event.replayed)
+        note_burst(transition, line, event.at, event.replayed)
 
 
 def _record_line(

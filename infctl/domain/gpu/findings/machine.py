@@ -219,7 +219,7 @@ def _finish_step(transition: Transition, woken: bool) -> Step:
     run_canaries(transition)
     state = transition.state
     times = [w.due for w in state.pending.values()] + [at for w in state.pending.values() for at in w.asks]
-    times += [at for at, _ in state.suspects.values()]
+    times += [at for at, _, _ in state.suspects.values()]
     wake_at = min(times, default=None)
     asks = [e for e in transition.effects if isinstance(e, ev.Ask)]
     rest = [e for e in transition.effects if not isinstance(e, ev.Ask | ev.StopRouting)]

@@ -61,7 +61,8 @@ class Findings:
 
     By (pci, check): `bad` (since when, and the value) and `good` (consecutive good samples). `judged`: processes and
     GPUs already judged for an application fault. `strangers`: unknown pids of such faults. `settled_at`: when a finding
-    was judged, and its catalogue class. `unresolved`: events whose UUID is not known yet.
+    was judged, and its catalogue class. `unresolved`: events whose UUID is not known yet. `suspects`: when a GPU's
+    second fault is to be judged, whether it was replayed, and the workers at that fault if it named a process.
     """
 
     node: str
@@ -87,7 +88,7 @@ class Findings:
     judged: dict[str, float] = field(default_factory=dict)
     strangers: dict[int, tuple[str, float]] = field(default_factory=dict)
     bursts: dict[str, tuple[float, ...]] = field(default_factory=dict)
-    suspects: dict[str, tuple[float, bool]] = field(default_factory=dict)
+    suspects: dict[str, tuple[float, bool, tuple[int, ...]]] = field(default_factory=dict)
     needs_canary: dict[str, int] = field(default_factory=dict)
     canary_asked: dict[str, int] = field(default_factory=dict)
     counters: dict[tuple[str, int], int] = field(default_factory=dict)

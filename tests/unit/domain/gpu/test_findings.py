@@ -535,6 +535,18 @@ def test_two_app_faults_make_gpu_suspect() -> None:
     assert not views(script.state, script.epoch)[0].held
 
 
+@pytest.mark.parametrize("has_worker_exited", [False, True])
+def test_faults_of_unknown_processes_stop_no_worker_that_goes_on(has_worker_exited: bool) -> None:
+    script = ready()
+    script.xid(31, pid=21)
+    script.advance(3600.0)
+    script.xid(31, pid=31)
+    if has_worker_exited:
+        script.feed(ev.WorkersChanged(((A, 13, "llama"), (B, 14, "llama"))))
+    verdicts = [verdict.fault_class for verdict in judged(script.advance(10.0))]
+    assert verdicts == [FaultClass.DRAIN_RESET] * has_worker_exited
+
+
 def test_skipped_canary_keeps_gpu_suspect_for_an_hour() -> None:
     script = ready()
     for pid in (11, 31):
