@@ -219,6 +219,20 @@ def test_a_pool_that_crashes_or_hangs_in_its_load_gives_way(restarts, seconds):
     assert cluster.ask("b").run(seconds).awake() == {"b"}
 
 
+def test_a_model_that_cannot_start_stays_away_for_ten_loads_of_the_healthy_one():
+    load_seconds = 100
+    cluster = sharing(1, "ab")
+    cluster.load_ticks = int(load_seconds / TICK)
+    cluster.steady = {"a"}
+    cluster.run(2 * load_seconds).steady.add("b")
+    assert cluster.run(60).awake() == {"b"}
+    cluster.set_group("b-0", restarts=2, failed_starts=2)
+    cluster.run(2 * load_seconds)
+    for _ in range(7):
+        assert cluster.run(load_seconds).awake() == {"a"}
+    assert cluster.run(6 * load_seconds).served["b"]
+
+
 def test_a_pool_wakes_for_the_retry_of_a_client_that_could_not_wait():
     cluster = sharing(1, "ab").ask("a").run(30).ask("b").run(TICK)
     cluster.waiting.pop("b")

@@ -27,7 +27,7 @@ DELAY_STEP = 10.0  # every gateway receives each change of a status
 SLOW_LOAD_RATIO = 3.0  # a load that takes this many times as long as the last gives way to a waiting pool
 SLOW_LOAD_SECONDS = 1200.0  # but not sooner, because a first compile on another host may take that long
 FAILED_STARTS_FOR_BACKOFF = 2  # one may be an accident
-FIRST_BACKOFF_SECONDS = 300.0  # or ten loads if that is longer: each try takes a healthy pool's GPUs for one
+FIRST_BACKOFF_SECONDS = 300.0  # or ten loads if that is longer: each try costs one to the pools that give way
 BACKOFF_LOADS = 10
 MAX_BACKOFF_DOUBLINGS = 3  # a repair shows within an hour, unless loads are long
 _ASLEEP = "asleep until its next request"
@@ -48,7 +48,7 @@ class _Sleeper:
         self._has_failed = not self._is_serving and any(group.phase == Phase.FAILED for group in self._staying)
         self._is_untried = self._needs_trial()
         self.before = pool.status.sleep if pool.status else Sleep(SleepState.ASLEEP)
-        self._load_seconds = max((role.load_seconds for role in self.status.roles.values()), default=0.0)
+        self.load_seconds = max((role.load_seconds for role in self.status.roles.values()), default=0.0)
         self._is_stuck = self._has_failed or self._fails_to_start()
         self.is_busy = pool.use is None or (pool.use.running > 0 and not self._is_stuck)
         self.is_wanted = self._is_untried or bool(pool.use and pool.use.waiting)
@@ -60,7 +60,8 @@ class _Sleeper:
         self.until_asleep = max(rules.down_after for rules in self._rules) - self.idle_seconds
         self.sleep = self._decide_alone()
         self.stay_left = self._measure_stay_left()
-        self.is_backing_off = self._is_backing_off()
+        self._failed_starts, _ = self._recall_failed_starts()
+        self._seconds_since_failure = self._timers.age("failed starts", self.name, self._failed_starts)
 
     def _recall_failed_starts(self) -> tuple[int, str]:
         """Return their number and error. A new template, a retry by an operator and a good start clear them."""
@@ -69,14 +70,15 @@ class _Sleeper:
             return 0, ""
         return (0, "") if self._is_serving else (self.before.failed_starts, self.before.start_error)
 
-    def _is_backing_off(self) -> bool:
-        """Check whether it may take only free GPUs."""
-        count, _ = self._recall_failed_starts()
+    def is_backing_off(self, others: Sequence[_Sleeper]) -> bool:
+        """Check whether it may take only free GPUs, and not those of `others`."""
+        count = self._failed_starts
         if count < FAILED_STARTS_FOR_BACKOFF:
             return False
-        first = max(FIRST_BACKOFF_SECONDS, BACKOFF_LOADS * self._load_seconds)
+        longest_load = max(sleeper.load_seconds for sleeper in (self, *others))
+        first = max(FIRST_BACKOFF_SECONDS, BACKOFF_LOADS * longest_load)
         backoff = first * 2.0 ** min(count - FAILED_STARTS_FOR_BACKOFF, MAX_BACKOFF_DOUBLINGS)
-        return self._timers.age("failed starts", self.name, count) < backoff
+        return self._seconds_since_failure < backoff
 
     def conclude(self) -> Sleep:
         """Return its next state. Its groups are removed when it falls asleep, so that state takes over their count."""
@@ -102,8 +104,8 @@ class _Sleeper:
         is_replaced = self._is_untried and all(group.template_hash == self.status.target for group in self._staying)
         if self._is_serving or not (self.before.state == SleepState.WAKING or is_replaced):
             return False
-        limit = max(SLOW_LOAD_SECONDS, SLOW_LOAD_RATIO * self._load_seconds)
-        has_loaded_before = self._load_seconds > 0 and not self._is_untried  # or the load deadline ends a hang
+        limit = max(SLOW_LOAD_SECONDS, SLOW_LOAD_RATIO * self.load_seconds)
+        has_loaded_before = self.load_seconds > 0 and not self._is_untried  # or the load deadline ends a hang
         is_slow = has_loaded_before and self._timers.age("waking", self.name) > limit
         return is_slow or any(group.has_just_crashed or group.crashes > 1 for group in self._staying)
 
@@ -137,7 +139,7 @@ class _Sleeper:
     def _measure_stay_left(self) -> float:
         if self._is_stuck:
             return 0.0
-        default = max(MIN_STAY_SECONDS, self._load_seconds)
+        default = max(MIN_STAY_SECONDS, self.load_seconds)
         stay = max(default if rules.min_stay is None else rules.min_stay for rules in self._rules)
         if self.sleep.state != SleepState.AWAKE:
             return stay
@@ -214,11 +216,13 @@ class _Turns:
                 self._waking.append(sleeper)
                 return Sleep(SleepState.WAKING)
             return replace(sleeper.sleep, message="waits for GPUs that are being freed")
-        if not sleeper.is_backing_off and (others := self._choose_others(sleeper)):
+        others = self._choose_others(sleeper)
+        is_backing_off = sleeper.is_backing_off(others)
+        if others and not is_backing_off:
             return self._take_turn(sleeper, others)
         if not sleeper.is_wanted:
             return sleeper.asleep
-        if sleeper.is_backing_off:
+        if is_backing_off:
             message = f"keeps failing to start, so it takes no other pool's GPUs for now: {sleeper.before.start_error}"
             return replace(sleeper.sleep, state=SleepState.NO_ROOM, message=message)
         emptied = self._free([other for other in self._sleepers if other.may_leave], self._expected_nodes)
