@@ -22,7 +22,9 @@ from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc.state_file import StateFile
 from tests.simulation.engines import on_host
+from tests.simulation.gpus import Gpus
 from tests.simulation.system import clocks, etcd, kernel, network
+from tests.soak.cluster import wait_for
 from tests.soak.faults import ETCD
 from tests.support.clusters.cluster import Cluster
 from tests.support.engines.engine_env import ENGINE_ENV
@@ -31,14 +33,18 @@ from tests.support.store.etcd import BINARIES, live_etcd
 MODEL = "model"
 BROKEN_FILE = "broken"  # no engine starts while it exists
 SLOTS = 256
-MAX_ENGINES = 4  # the balancer watches so many ports
+MAX_ENGINES = 5  # the balancer watches so many ports
+PATIENCE_SECONDS = 900  # of the control's operator with a restarted engine: a load, and some failed starts
 RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
 # A careful operator's settings, which infctl makes too: without them, a crashed engine lingers for a minute.
 _QUICK_EXIT = {"SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0", "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0"}
 
 
 class Fleet(contextlib.AsyncExitStack):
-    """Engines are numbered from 0. A fault of something that the control does not have only takes its time there."""
+    """Engines are numbered from 0. A fault of something that the control does not have only takes its time there.
+
+    The first engines run on the hosts from `n1` on. Before the start, `pool` and `template` add to infctl's spec.
+    """
 
     url: str
     admin: str
@@ -46,6 +52,10 @@ class Fleet(contextlib.AsyncExitStack):
     def __init__(self, folder: Path, replicas: int, engine_args: Sequence[str]) -> None:
         super().__init__()
         self.other_urls: list[str] = []
+        self.pool: dict[str, object] = {}
+        self.template: dict[str, object] = {}
+        self.gateway_flags: list[str] = []
+        self.gpus: Gpus | None = None
         self.folder = folder
         self.replicas = replicas
         self._engine_args = [*engine_args, "--sim-fail-start-if", str(folder / BROKEN_FILE)]
@@ -80,6 +90,9 @@ class Fleet(contextlib.AsyncExitStack):
 
     async def change_pool(self, **spec) -> None:
         pass
+
+    def add_spare_host(self) -> None:
+        """The control uses it only for `add_engines`."""
 
     def _find_rank(self, number: int) -> psutil.Process:
         children = psutil.Process(self._find_engine(number)).children()
@@ -137,8 +150,9 @@ class Infctl(Fleet):
         store = await self.enter_async_context(live_etcd(BINARIES[-1], self.folder / "etcd"))
         self.cluster = Cluster(self.folder, store, record=False)
         self.push_async_callback(self.cluster.close)
-        for number in range(self.replicas):
-            self.cluster.start_other_daemon(number + 1)
+        self.cluster.gateway_flags = self.gateway_flags
+        self._hosts = 0
+        self._add_hosts(self.replicas)
         self._port = free_port()
         await self._start_front()
         template = {
@@ -147,19 +161,41 @@ class Infctl(Fleet):
             "maxRunning": SLOTS,
             "engineArgs": self._engine_args,
             "env": ENGINE_ENV,
+            **self.template,
         }
         self._spec = {
             "model": MODEL,
             "replicas": self.replicas,
             "launchWaitSeconds": LOAD_DEADLINE,
-            "placement": {"useGpus": False, "maxPerNode": 1},
+            "placement": {"useGpus": self.gpus is not None, "maxPerNode": 1},
             "template": template,
         }
-        await self.change_pool()
+        await self.change_pool(**self.pool)
+
+    def _add_hosts(self, total: int) -> None:
+        while self._hosts < total:
+            self._start_daemon(self._hosts)
+            self._hosts += 1
+
+    def _start_daemon(self, number: int) -> None:
+        if self.gpus:
+            self.cluster.daemon_flags = ["--config", str(self.gpus.write_config(f"n{number + 1}"))]
+        self.cluster.start_other_daemon(number + 1)
+
+    def add_spare_host(self) -> None:
+        self._add_hosts(self._hosts + 1)
 
     async def change_pool(self, **spec) -> None:
         self._spec |= spec
-        pool = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": MODEL}, "spec": self._spec}
+        await self.apply_pool(MODEL)
+
+    async def roll_out(self, *flags: str) -> None:
+        await self.change_pool(template=self._spec["template"] | {"engineArgs": [*self._engine_args, *flags]})
+
+    async def apply_pool(self, name: str, **differences) -> None:
+        """Only infctl has a second pool. It is like the first, apart from these differences."""
+        spec = self._spec | {"model": name} | differences
+        pool = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": name}, "spec": spec}
         (self.folder / "pool.yaml").write_text(json.dumps(pool))
         await self._run("apply", "-f", str(self.folder / "pool.yaml"), "--yes")
 
@@ -169,9 +205,8 @@ class Infctl(Fleet):
         self.other_urls.append(url)
 
     async def add_engines(self, count: int) -> None:
-        for number in range(self.replicas, self.replicas + count):
-            self.cluster.start_other_daemon(number + 1)
         self.replicas += count
+        self._add_hosts(self.replicas)
         await self.change_pool(replicas=self.replicas)
 
     async def _list_engines(self) -> list[tuple[str, str]]:
@@ -214,7 +249,7 @@ class Infctl(Fleet):
         daemon.kill()
         daemon.wait()
         await asyncio.sleep(seconds)
-        self.cluster.start_other_daemon(number + 1)
+        self._start_daemon(number)
 
     async def cut_daemon(self, number: int, seconds: float) -> None:
         daemon = self.cluster.processes[f"noded{number + 1}"].pid
@@ -241,6 +276,7 @@ class Control(Fleet):
         self._port, *self._ports = free_ports(MAX_ENGINES + 1)
         self.url = self.admin = f"http://127.0.0.1:{self._port}"
         self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._new_flags: dict[int, Sequence[str]] = {}
         self.push_async_callback(self._stop)
         self._start_engines(range(self.replicas))
         await self._start_front()
@@ -274,7 +310,10 @@ class Control(Fleet):
         flags += ("--weight-version", content_revision(self.folder / MODEL))  # as under infctl; it decides the tokens
         flags += ("--max-running-requests", str(SLOTS), *self._engine_args)
         while True:
-            engine = await self._spawn(f"engine{number}", "infctl_daemon.engine.sim", *flags)
+            new_flags = self._new_flags.get(number, ())
+            engine = await self._spawn(f"engine{number}", "infctl_daemon.engine.sim", *flags, *new_flags)
+            if kernel.processes:
+                kernel.processes[engine.pid].host = f"n{number + 1}"
             await engine.wait()
             await asyncio.sleep(RESTART_SECONDS)
 
@@ -290,3 +329,28 @@ class Control(Fleet):
 
     async def restart_engine(self, number: int) -> None:
         os.kill(self._find_engine(number), signal.SIGTERM)  # SGLang then finishes its requests
+
+    async def roll_out(self, *flags: str) -> None:
+        """Restart the engines one by one. If one does not come back, give all their old flags again."""
+        for number in range(self.replicas):
+            self._new_flags[number] = flags
+            if not await self._restart_and_wait(number):
+                self._new_flags.clear()
+                for changed in range(number, -1, -1):
+                    await self._restart_and_wait(changed)
+                return
+
+    async def _restart_and_wait(self, number: int) -> bool:
+        engine = self._processes[f"engine{number}"]
+        if engine.returncode is None:
+            engine.terminate()
+            await engine.wait()
+
+        async def is_ready() -> bool:
+            async with aiohttp.request("GET", f"http://127.0.0.1:{self._ports[number]}/ready") as response:
+                return response.ok
+
+        try:
+            return await wait_for(is_ready, "the engine is ready", PATIENCE_SECONDS, poll_seconds=2)
+        except TimeoutError:
+            return False

@@ -20,8 +20,8 @@ from pathlib import Path
 
 from infctl.config.context import cache_home
 from tests.simulation import random_faults
-from tests.simulation.fleets import Control, Infctl
-from tests.simulation.scenario import find_differences, run_scenario, simulate_scenario
+from tests.simulation.fleets import Infctl
+from tests.simulation.scenario import find_differences, run_scenario, simulate_control, simulate_scenario
 from tests.simulation.scenarios import SCENARIOS
 from tests.simulation.system import kernel
 from tests.simulation.system.boot import SimulationFailed, simulate
@@ -93,7 +93,7 @@ def _compare_with_control(name: str, seed: int) -> bool:
     with _use_folder(name) as folder:
         print(f"make simulate ARGS='--scenario {name} --seed {seed}'; logs are in {folder}")
         infctl = simulate_scenario(SCENARIOS[name], Infctl, folder, seed)
-        control = simulate_scenario(SCENARIOS[name], Control, folder, seed)
+        control = simulate_control(SCENARIOS[name], folder, seed)
     print(f"infctl:  {infctl}\ncontrol: {control}", flush=True)
     return not infctl.problems
 

@@ -8,7 +8,7 @@ import statistics
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +16,7 @@ import aiohttp
 
 from tests.simulation.agents import Agents, Step, run_agent
 from tests.simulation.engines import COSTS, LOAD_SECONDS, Engines
-from tests.simulation.fleets import Fleet, Infctl
+from tests.simulation.fleets import Control, Fleet, Infctl
 from tests.simulation.system import kernel
 from tests.simulation.system.boot import simulate
 from tests.soak.cluster import wait_for
@@ -49,6 +49,9 @@ class Scenario:
 
     So many `late_agents` start together with the faults. `pool` changes infctl's spec. If each engine keeps only
     `cache_tokens`, steps may wait for their turn while the agents' contexts do not fit.
+
+    `set_up` changes a fleet before it starts. If the plain balancer has nothing to compare, `set_up_control` makes
+    the control out of infctl.
     """
 
     faults: Callable[[Fleet], Awaitable[object]]
@@ -63,6 +66,10 @@ class Scenario:
     cache_tokens: float = math.inf
     pool: Mapping[str, object] = field(default_factory=dict)
     can_be_real: bool = True  # real processes share one network, one clock and one history
+    must_recover: bool = True  # to all its capacity, after the measurement
+    sample_seconds: float = POLL_SECONDS
+    set_up: Sequence[Callable[[Fleet], None]] = ()
+    set_up_control: Callable[[Fleet], None] | None = None
 
 
 @dataclass(frozen=True)
@@ -124,6 +131,13 @@ def simulate_scenario(scenario: Scenario, kind: type[Fleet], folder: Path, seed:
     return simulate(lambda: asyncio.run(run_scenario(scenario, kind, folder)), seed)
 
 
+def simulate_control(scenario: Scenario, folder: Path, seed: int = 0) -> Outcome:
+    if scenario.set_up_control is None:
+        return simulate_scenario(scenario, Control, folder, seed)
+    control = replace(scenario, set_up=(*scenario.set_up, scenario.set_up_control))
+    return simulate_scenario(control, Infctl, folder / "control", seed)
+
+
 async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> Outcome:
     engine_args = (*SCALED_COSTS, "--sim-load-seconds", str(scenario.load_seconds), *scenario.engine_args)
     connector = aiohttp.TCPConnector(limit=0, force_close=True)
@@ -136,15 +150,18 @@ async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> O
             return await fleet.count_ready(http) == fleet.replicas
 
         deadline = scenario.load_seconds + BACKOFF_SECONDS
+        for set_up in scenario.set_up:
+            set_up(fleet)
         await fleet.start()
         if scenario.pool:
             await fleet.change_pool(**scenario.pool)
         for _ in range(1, scenario.gateways):
             await fleet.add_gateway()
-        await wait_for(is_whole, "the engines are ready", deadline)
+        await wait_for(is_whole, "the engines are ready", deadline, scenario.sample_seconds)
         outcome = await _measure(scenario, fleet, http)
         try:
-            await wait_for(is_whole, "all capacity returns unaided", deadline)
+            if scenario.must_recover:
+                await wait_for(is_whole, "all capacity returns unaided", deadline)
         except TimeoutError as error:
             outcome.problems.append(str(error))
         return outcome
@@ -169,7 +186,7 @@ async def _measure(scenario: Scenario, fleet: Fleet, http: aiohttp.ClientSession
             contexts = {step.agent: step.prompt_tokens for step in steps}
             is_crowded = sum(contexts.values()) > CROWDED_SHARE * scenario.cache_tokens * max(1, ready[-1])
             update_spans(without_room, time.monotonic(), is_active=is_crowded or not engines.with_room)
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(scenario.sample_seconds)
         for client in clients:
             client.cancel()
     pauses = [pause for step in steps for pause in step.list_pauses(measured.end) if pause.overlaps(measured)]

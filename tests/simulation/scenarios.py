@@ -8,6 +8,7 @@ import aiohttp
 
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import Fleet
+from tests.simulation.light_verdicts import LIGHT_SCENARIOS
 from tests.simulation.scenario import REFERENCE_COSTS, Scenario
 from tests.simulation.verdicts import POISON, VERDICT_SCENARIOS
 
@@ -79,4 +80,5 @@ SCENARIOS = {
         seconds=100,
     ),
     **VERDICT_SCENARIOS,
+    **LIGHT_SCENARIOS,
 }

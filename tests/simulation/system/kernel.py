@@ -80,7 +80,9 @@ class Process:
     def send_signal(self, number: int) -> None:
         if not self.is_alive or not number:
             return
-        if number == signal.SIGSTOP:
+        if self.state == "D":
+            self._pending_signals.append(number)
+        elif number == signal.SIGSTOP:
             self.set_state("T")
             if self is current.process:
                 sleep(0)
@@ -92,6 +94,11 @@ class Process:
             Thread(self, self.handlers[number])
         elif number not in _IGNORED_SIGNALS:
             self.exit(-number)
+
+    def block(self, seconds: float) -> None:
+        """Hang in the kernel, where even SIGKILL has to wait."""
+        self.set_state("D")
+        Thread(processes[FIRST_PID], self._thaw, seconds)
 
     def _thaw(self) -> None:
         self.set_state("S")
@@ -209,7 +216,7 @@ def _schedule(main: Thread) -> NoReturn:
             if timer != thread.timer or thread.is_killed:
                 continue
             thread.due_at = math.inf
-            if thread.process.state != "T":
+            if thread.process.state not in ("T", "D"):
                 break
             thread.process.frozen_threads.append(thread)
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import math
 import os
 import select
 import selectors
@@ -22,7 +23,12 @@ SPIN_SECONDS = 0.01  # what so many turns take
 TIMER_SLACK_SECONDS = 0.001  # epoll rounds a timeout up to this
 MAX_EVENTS = 1024  # in a turn, as in libuv
 
+tick_seconds = 0.0  # if set, a loop wakes for its timers only at multiples of this, which saves CPU
 _numbers = itertools.count()
+
+
+def _round_up(when: float) -> float:
+    return when + -when % tick_seconds if tick_seconds and when < math.inf else when
 
 
 class Selector(selectors.EpollSelector):
@@ -71,7 +77,7 @@ class Loop(asyncio.SelectorEventLoop):
             timeout = 0 if self._busy_turns % BUSY_TURNS else SPIN_SECONDS
         else:
             self._busy_turns = 0
-            timeout = max(timers[0][0] - kernel.now, 0) + TIMER_SLACK_SECONDS if timers else -1
+            timeout = max(_round_up(timers[0][0]) - kernel.now, 0) + TIMER_SLACK_SECONDS if timers else -1
         for fd, events in self._selector._selector.poll(timeout, MAX_EVENTS):
             reader, writer = self._selector._fd_to_key[fd].data
             if reader and events & ~select.EPOLLOUT:

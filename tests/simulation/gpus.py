@@ -1,0 +1,62 @@
+"""One GPU for each simulated host. The daemon reads its kernel log as usual; NVML and the compute check are fakes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import defaultdict
+from pathlib import Path
+
+from infctl.domain.gpu.events import DriverSilent, GpuEvent, MonitorChanged, SampleTaken
+from infctl.domain.gpu.sample import CheckResult
+from infctl_daemon.gpu import canary
+from infctl_daemon.gpu.nvml.simulated import SimulatedGpus
+from infctl_daemon.node.gpu import sources
+from tests.simulation.system import kernel
+from tests.support.gpu.gpus import KernelLog
+
+CHECK_SECONDS = 15.0  # a guess; most of it is the import of torch
+SAMPLE_DEADLINE = 10.0  # the real monitor's
+MMU_FAULT = 31  # the Xid of an illegal address
+
+
+class Gpus:
+    """The driver does not answer on the `silent` hosts, and the compute check fails on the `faulty` ones."""
+
+    def __init__(self, folder: Path) -> None:
+        self.silent: set[str] = set()
+        self.faulty: set[str] = set()
+        self._folder = folder
+        self._logs: dict[str, KernelLog] = defaultdict(KernelLog)
+        sources.NvmlMonitor = self._make_monitor
+        canary.run_level2 = self._check
+
+    def write_config(self, host: str) -> Path:
+        kernel_log = f"/proc/self/fd/{Path(self._logs[host].path).name}"  # simulated processes share their descriptors
+        config = {"apiVersion": "infctl/v1", "kind": "NodeConfig", "gpu": {"watch": "on", "kernelLog": kernel_log}}
+        path = self._folder / f"{host}.yaml"
+        path.write_text(json.dumps(config))
+        return path
+
+    def log_fault(self, host: str, pid: int) -> None:
+        self._logs[host].xid(0, MMU_FAULT, "MMU Fault: ENGINE GRAPHICS", pid)
+
+    def _make_monitor(self, notify, _log, *, library: str, interval: float) -> SimulatedGpus:
+        host = kernel.current.process.host
+        was_silent = False
+
+        def pass_on(event: GpuEvent) -> None:
+            nonlocal was_silent
+            is_silent = isinstance(event, SampleTaken) and host in self.silent
+            if was_silent and not is_silent:
+                notify(MonitorChanged(True))
+            was_silent = is_silent
+            notify(DriverSilent("sample", SAMPLE_DEADLINE) if is_silent else event)
+
+        return SimulatedGpus(pass_on, 1, interval)
+
+    async def _check(self, _python: str, gpus: tuple[str, ...], *_, **__) -> canary.CanaryResult:
+        await asyncio.sleep(CHECK_SECONDS)
+        if kernel.current.process.host in self.faulty:
+            return canary.CanaryResult(2, CheckResult.BAD, "an illegal memory access", gpus=gpus, bad=gpus)
+        return canary.CanaryResult(2, CheckResult.OK, gpus=gpus)

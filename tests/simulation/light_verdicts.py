@@ -1,0 +1,302 @@
+"""More scenarios like those of `verdicts.py`, under a load that costs less CPU: rollouts, hosts, GPUs and sleep."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+import aiohttp
+
+from infctl.domain.gpu.findings.app_rules import BURST_SECONDS
+from infctl.domain.operations.planner import sleep
+from infctl_daemon.engine.sim import tree
+from infctl_daemon.node.groups import executor
+from infctl_daemon.proc import tree as process_tree
+from tests.simulation.agents import Agents
+from tests.simulation.fleets import MODEL, Fleet
+from tests.simulation.gpus import Gpus
+from tests.simulation.scenario import Scenario
+from tests.simulation.system import kernel, loop
+from tests.simulation.system.kernel import Process
+from tests.simulation.verdicts import AGENTS_PER_REPLICA, LOAD_SECONDS, SECONDS, SHORT_SECONDS
+
+ONE_LOAD_SECONDS = 900  # a fault of some minutes, a load, and some work after it
+SLEEP_SECONDS = 1800  # three loads
+IMPORT_SECONDS = 60  # the part of a load that a standby saves
+CRASH_SECONDS = 30  # from a start that fails to its exception
+XID_SECONDS = BURST_SECONDS + 10  # between two faults that count separately
+POLL_SECONDS = 2.0
+WARM_UP_SECONDS = 30
+OTHER_MODEL = "other"
+# A sixteenth of the tokens of `verdicts.py`, and each takes sixteen times as long.
+_AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=30, max_steps=10, retry_seconds=5)
+_COSTS = ("--sim-decode-seconds", "0.1", "--sim-decode-seconds-each", "0.2", "--sim-steps-per-turn", "1")
+_NEW_FLAGS = ("--sim-decode-seconds-each", "0.16")  # a better version
+
+
+def _lighten(fleet: Fleet) -> None:
+    """Scale the canary as the answers are. Idle polls take most of the CPU, so there are fewer."""
+    fleet.pool["canary"] = {"tokens": 1}
+    loop.tick_seconds = 0.25
+    executor.READY_POLL = process_tree.FAST_SCAN = POLL_SECONDS
+    if fleet.replicas == 1:
+        fleet.pool["minReady"] = 0  # as `infctl deploy` does
+
+
+def _skip_first_load(_: Fleet, import_seconds: float = 0) -> None:
+    load = tree._load_weights
+    end = kernel.now + import_seconds + WARM_UP_SECONDS
+    tree._load_weights = lambda options: load(options) if kernel.now > end else None
+
+
+def _list_ranks(host: str = "") -> list[Process]:
+    ranks = (process for process in kernel.processes.values() if process.is_alive and "scheduler" in process.argv[0])
+    return [rank for rank in ranks if host in ("", rank.host)]
+
+
+async def _crash_ranks(seconds: float, is_affected: Callable[[Process], bool]) -> None:
+    """For so long, these ranks do not get older than CRASH_SECONDS."""
+    end = kernel.now + seconds
+    while kernel.now < end:
+        for rank in _list_ranks():
+            if is_affected(rank) and kernel.now - rank.started_at > CRASH_SECONDS:
+                rank.exit(1)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _is_on_first_host(rank: Process) -> bool:
+    return rank.host == "n1"
+
+
+# Rollouts and hosts
+
+
+async def _roll_out_failing_starts(seconds: float, fleet: Fleet) -> None:
+    crashes = _crash_ranks(seconds, lambda rank: _NEW_FLAGS[-1] in rank.parent.argv)
+    await asyncio.gather(crashes, fleet.roll_out(*_NEW_FLAGS))
+
+
+async def _roll_out_without_two_daemons(fleet: Fleet, *, are_hosts_dead: bool) -> None:
+    """They are the last two, because the control's operator begins with the first host."""
+    numbers = range(fleet.replicas)[-2:]
+    hosts = [f"n{number + 1}" for number in numbers]
+    async with asyncio.TaskGroup() as tasks:
+        for number in numbers:
+            tasks.create_task(fleet.kill_daemon(number, 300))
+        if are_hosts_dead:
+            tasks.create_task(_crash_ranks(300, lambda rank: rank.host in hosts))
+        await asyncio.sleep(30)
+        await fleet.roll_out(*_NEW_FLAGS)
+
+
+async def _break_host(fleet: Fleet) -> None:
+    fleet.add_spare_host()
+    await _crash_ranks(SECONDS, _is_on_first_host)
+
+
+async def _break_host_and_then_need_it(fleet: Fleet) -> None:
+    fleet.add_spare_host()
+    await _crash_ranks(240, _is_on_first_host)
+    await fleet.add_engines(1)
+
+
+async def _add_replica_before_its_host(fleet: Fleet) -> None:
+    await fleet.change_pool(replicas=fleet.replicas + 1)
+    await asyncio.sleep(180)
+    await fleet.add_engines(1)
+
+
+# GPUs
+
+
+def _use_gpus(fleet: Fleet) -> None:
+    fleet.gpus = Gpus(fleet.folder)
+    fleet.template["python"] = sys.executable  # or no compute check would run
+
+
+async def _hang_after_xid(fleet: Fleet) -> None:
+    (rank,) = _list_ranks("n1")
+    fleet.gpus.log_fault("n1", rank.pid)
+    rank.send_signal(signal.SIGSTOP)
+
+
+async def _log_foreign_xids(fleet: Fleet) -> None:
+    """Other programs fault on the engine's GPU."""
+    for pid in (1000, 1001):
+        fleet.gpus.log_fault("n1", pid)
+        await asyncio.sleep(XID_SECONDS)
+
+
+async def _crash_with_xids(count: int, fleet: Fleet) -> None:
+    for _ in range(count):
+        for rank in _list_ranks("n1"):
+            fleet.gpus.log_fault("n1", rank.pid)
+            await asyncio.sleep(1)
+            rank.exit(1)
+        await asyncio.sleep(XID_SECONDS)
+
+
+async def _break_gpu(fleet: Fleet) -> None:
+    fleet.add_spare_host()
+    fleet.gpus.faulty.add("n1")
+    await _crash_with_xids(sys.maxsize, fleet)
+
+
+async def _silence_driver(fleet: Fleet, *, crash_seconds: float) -> None:
+    """NVML is silent for four minutes. Soon after that begins, the engines of its host crash for `crash_seconds`."""
+    fleet.gpus.silent.add("n1")
+    await asyncio.sleep(20)
+    await asyncio.gather(_crash_ranks(crash_seconds, _is_on_first_host), asyncio.sleep(220))
+    fleet.gpus.silent.clear()
+
+
+# Sleep
+
+
+def _let_pool_sleep(fleet: Fleet) -> None:
+    fleet.pool["autoscale"] = {"minReplicas": 0, "maxReplicas": fleet.replicas, "minStaySeconds": 60}
+    config = fleet.folder / "gateway.yaml"
+    config.write_text(json.dumps({"defaultModel": MODEL}))
+    fleet.gateway_flags = ["--config", str(config)]
+    _use_gpus(fleet)
+
+
+def _never_back_off(_: Fleet) -> None:
+    sleep.FAILED_STARTS_FOR_BACKOFF = sys.maxsize
+
+
+async def _ask_failing_model(seconds: float, fleet: Fleet) -> None:
+    """A second model shares the GPUs, and its starts fail for so long. One client asks for it every half minute."""
+    await fleet.apply_pool(OTHER_MODEL, replicas=0, autoscale=fleet.pool["autoscale"] | {"maxReplicas": 1})
+    body = {"model": OTHER_MODEL, "prompt": "Hi", "max_tokens": 8}
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http, asyncio.TaskGroup() as tasks:
+        tasks.create_task(_crash_ranks(seconds, lambda rank: OTHER_MODEL in rank.parent.argv))
+        began = kernel.now
+        while True:
+            async with http.post(f"{fleet.url}/v1/completions", json=body) as response:
+                if response.ok:
+                    print(f"the second model answered after {kernel.now - began:.0f} s")
+                    return
+            await asyncio.sleep(30)
+
+
+# The KV store, standbys and stuck processes
+
+
+def _use_kv_store(fleet: Fleet) -> None:
+    (fleet.folder / "kv").mkdir()
+    fleet.pool["kvStore"] = {"path": str(fleet.folder / "kv")}
+
+
+async def _kill_without_kv_store(seconds: float, fleet: Fleet) -> None:
+    folder = fleet.folder / "kv"
+    elsewhere = folder.rename(fleet.folder / "elsewhere")
+    await fleet.kill_engine(0)
+    await asyncio.sleep(seconds)
+    elsewhere.rename(folder)
+
+
+def _use_standby(fleet: Fleet, *, is_on: bool = True) -> None:
+    fleet.template["standby"] = is_on
+
+
+async def _kill_after_standbys_failed(seconds: float, fleet: Fleet) -> None:
+    serving, *_ = _list_ranks("n1")
+    await _crash_ranks(seconds, lambda rank: _is_on_first_host(rank) and rank is not serving)
+    await asyncio.sleep(180 - seconds)
+    serving.send_signal(signal.SIGKILL)
+
+
+async def _leave_stuck_rank(fleet: Fleet, *, holds_gpu: bool) -> None:
+    """An engine is killed, but its rank hangs in the kernel for three minutes."""
+    (rank,) = _list_ranks("n1")
+    rank.block(180)
+    rank.parent.send_signal(signal.SIGKILL)
+    if holds_gpu:
+        await _crash_ranks(180, lambda other: _is_on_first_host(other) and other is not rank)
+
+
+def _make(faults, seconds: float = ONE_LOAD_SECONDS, *set_up, **fields) -> Scenario:
+    async def run_until_the_end(fleet: Fleet) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await faults(fleet)
+
+    return Scenario(
+        run_until_the_end,
+        seconds=seconds,
+        load_seconds=LOAD_SECONDS,
+        warm_up_seconds=WARM_UP_SECONDS,
+        engine_args=_COSTS,
+        must_recover=False,
+        can_be_real=False,
+        sample_seconds=POLL_SECONDS,
+        set_up=(_lighten, _skip_first_load, *set_up),
+        **fields,
+    )
+
+
+def _make_on_gpus(faults, seconds: float = ONE_LOAD_SECONDS) -> Scenario:
+    return _make(faults, seconds, _use_gpus)
+
+
+def _make_sleep(seconds: float) -> Scenario:
+    """It needs the first load, because the controller plans with its time."""
+    scenario = _make(partial(_ask_failing_model, seconds), SLEEP_SECONDS, set_up_control=_never_back_off)
+    return replace(scenario, set_up=(_lighten, _let_pool_sleep))
+
+
+def _make_kv_store(seconds: float) -> Scenario:
+    faults = partial(_kill_without_kv_store, seconds)
+    return _make(faults, ONE_LOAD_SECONDS, _use_kv_store, set_up_control=lambda fleet: fleet.pool.pop("kvStore"))
+
+
+def _make_standby(seconds: float) -> Scenario:
+    faults = partial(_kill_after_standbys_failed, seconds)
+    scenario = _make(faults, ONE_LOAD_SECONDS, set_up_control=partial(_use_standby, is_on=False))
+    return replace(
+        scenario,
+        load_seconds=LOAD_SECONDS - IMPORT_SECONDS,
+        engine_args=(*_COSTS, "--sim-import-seconds", str(IMPORT_SECONDS)),
+        set_up=(_lighten, partial(_skip_first_load, import_seconds=IMPORT_SECONDS), _use_standby),
+    )
+
+
+_SCENARIOS = {
+    "light-no-fault": _make(lambda _: asyncio.sleep(0), SHORT_SECONDS),
+    "bad-rollout": _make(partial(_roll_out_failing_starts, SECONDS)),
+    "unlucky-rollout": _make(partial(_roll_out_failing_starts, 240)),
+    "rollout-lost-daemons": _make(partial(_roll_out_without_two_daemons, are_hosts_dead=False)),
+    "rollout-lost-hosts": _make(partial(_roll_out_without_two_daemons, are_hosts_dead=True)),
+    "bad-host": _make(_break_host),
+    "repaired-host": _make(_break_host_and_then_need_it),
+    "late-host": _make(_add_replica_before_its_host),
+    "xid-hang": _make_on_gpus(_hang_after_xid),
+    "foreign-xids": _make_on_gpus(_log_foreign_xids, SHORT_SECONDS),
+    "bad-gpu": _make_on_gpus(_break_gpu),
+    "software-xids": _make_on_gpus(partial(_crash_with_xids, 2)),
+    "hung-driver": _make_on_gpus(partial(_silence_driver, crash_seconds=220)),
+    "silent-nvml": _make_on_gpus(partial(_silence_driver, crash_seconds=1)),
+    "broken-model": _make_sleep(SLEEP_SECONDS),
+    "repaired-model": _make_sleep(240),
+    "long-kv-outage": _make_kv_store(300),
+    "short-kv-outage": _make_kv_store(10),
+    "failing-standbys": _make_standby(180),
+    "repaired-standby": _make_standby(60),
+    "stuck-rank": _make(partial(_leave_stuck_rank, holds_gpu=True)),
+    "harmless-stuck-rank": _make(partial(_leave_stuck_rank, holds_gpu=False)),
+}
+LIGHT_SCENARIOS = {
+    f"{name}-{replicas}": replace(
+        scenario, replicas=replicas, agents=replace(_AGENTS, count=AGENTS_PER_REPLICA * replicas)
+    )
+    for name, scenario in _SCENARIOS.items()
+    for replicas in (1, 2, 4)
+    if replicas > 1 or not name.startswith("rollout-lost")
+}
