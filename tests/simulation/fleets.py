@@ -33,7 +33,7 @@ from tests.support.store.etcd import BINARIES, live_etcd
 MODEL = "model"
 BROKEN_FILE = "broken"  # no engine starts while it exists
 SLOTS = 256
-MAX_ENGINES = 5  # the balancer watches so many ports
+MAX_ENGINES = 4  # the balancer watches so many ports
 PATIENCE_SECONDS = 900  # of the control's operator with a restarted engine: a load, and some failed starts
 RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
 # A careful operator's settings, which infctl makes too: without them, a crashed engine lingers for a minute.
@@ -55,6 +55,7 @@ class Fleet(contextlib.AsyncExitStack):
         self.pool: dict[str, object] = {}
         self.template: dict[str, object] = {}
         self.gateway_flags: list[str] = []
+        self.max_engines = MAX_ENGINES
         self.gpus: Gpus | None = None
         self.folder = folder
         self.replicas = replicas
@@ -273,7 +274,7 @@ class Control(Fleet):
     """Engines that are restarted when they exit, as by systemd, behind `balancer.py`."""
 
     async def start(self) -> None:
-        self._port, *self._ports = free_ports(MAX_ENGINES + 1)
+        self._port, *self._ports = free_ports(self.max_engines + 1)
         self.url = self.admin = f"http://127.0.0.1:{self._port}"
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._new_flags: dict[int, Sequence[str]] = {}

@@ -27,7 +27,6 @@ from tests.simulation.system.kernel import Process
 from tests.simulation.verdicts import AGENTS_PER_REPLICA, LOAD_SECONDS, SECONDS, SHORT_SECONDS
 
 ONE_LOAD_SECONDS = 900  # a fault of some minutes, a load, and some work after it
-SLEEP_SECONDS = 1800  # three loads
 IMPORT_SECONDS = 60  # the part of a load that a standby saves
 CRASH_SECONDS = 30  # from a start that fails to its exception
 XID_SECONDS = BURST_SECONDS + 10  # between two faults that count separately
@@ -43,6 +42,7 @@ _NEW_FLAGS = ("--sim-decode-seconds-each", "0.16")  # a better version
 def _lighten(fleet: Fleet) -> None:
     """Scale the canary as the answers are. Idle polls take most of the CPU, so there are fewer."""
     fleet.pool["canary"] = {"tokens": 1}
+    fleet.max_engines += 1  # for a replica that is added
     loop.tick_seconds = 0.25
     executor.READY_POLL = process_tree.FAST_SCAN = POLL_SECONDS
     if fleet.replicas == 1:
@@ -246,9 +246,9 @@ def _make_on_gpus(faults, seconds: float = ONE_LOAD_SECONDS) -> Scenario:
     return _make(faults, seconds, _use_gpus)
 
 
-def _make_sleep(seconds: float) -> Scenario:
+def _make_sleep(failing_seconds: float, seconds: float) -> Scenario:
     """It needs the first load, because the controller plans with its time."""
-    scenario = _make(partial(_ask_failing_model, seconds), SLEEP_SECONDS, set_up_control=_never_back_off)
+    scenario = _make(partial(_ask_failing_model, failing_seconds), seconds, set_up_control=_never_back_off)
     return replace(scenario, set_up=(_lighten, _let_pool_sleep))
 
 
@@ -283,8 +283,8 @@ _SCENARIOS = {
     "software-xids": _make_on_gpus(partial(_crash_with_xids, 2)),
     "hung-driver": _make_on_gpus(partial(_silence_driver, crash_seconds=220)),
     "silent-nvml": _make_on_gpus(partial(_silence_driver, crash_seconds=1)),
-    "broken-model": _make_sleep(SLEEP_SECONDS),
-    "repaired-model": _make_sleep(240),
+    "broken-model": _make_sleep(1800, 1800),
+    "repaired-model": _make_sleep(900, 2100),  # after its second try, which begins the back-off
     "long-kv-outage": _make_kv_store(300),
     "short-kv-outage": _make_kv_store(10),
     "failing-standbys": _make_standby(180),
@@ -298,5 +298,5 @@ LIGHT_SCENARIOS = {
     )
     for name, scenario in _SCENARIOS.items()
     for replicas in (1, 2, 4)
-    if replicas > 1 or not name.startswith("rollout-lost")
+    if replicas == 4 or not name.startswith("rollout-lost")  # or no node would be left for the controller
 }
