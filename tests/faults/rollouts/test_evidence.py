@@ -169,9 +169,9 @@ async def test_poison_prompts_do_not_revert_a_rollout(operator):
     operator.template["maxQueued"] = 65
     await operator.roll_out()
     async with traffic(operator, body(tokens=3), every=0.5):
-        for _ in range(2):
+        for expected in ("unavailable", "poison", "poison"):  # a busy pool leaves the second try to the client
             response = await watch(operator.cluster.url, body([5, POISON, 6]), timeout=200)
-            assert response.error["type"] == "poison"
+            assert response.error["type"] == expected
             await operator.until(lambda ready: len(ready) >= 2, "the engines are back")
         await asyncio.sleep(2 * FAILING_FOR)
     assert (await operator.cluster.pool_status()).history[0].state == "complete"
