@@ -18,6 +18,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.cli.tree import LazyGroup
+from infctl.store.records.cluster import GroupStatus
 from infctl.store.records.gateways import GatewayRecord
 from tests.cli.shell import CommandOutput, Shell
 from tests.cli.test_help import all_commands
@@ -441,8 +442,17 @@ def format_step(step: str, output: CommandOutput) -> str:
     return f"$ infctl {step}\n{mask_volatile(output.out)}{stderr}[{output.code}]\n"
 
 
+async def wait_for_ready_status(cluster: Cluster, group: str) -> None:
+    """A restart ends when the group serves, and its daemon writes the status just after that."""
+
+    async def is_ready() -> bool:
+        return (await cluster.read_record(cluster.keys.group_status(group), GroupStatus)).phase == "ready"
+
+    await until(is_ready, 30, f"the status of group/{group} is ready")
+
+
 @pytest.mark.parametrize("verb", SESSIONS)
-async def test_transcript(shell: Shell, stream: str, verb: str) -> None:
+async def test_transcript(cluster: Cluster, shell: Shell, stream: str, verb: str) -> None:
     lines = []
     for step in SESSIONS[verb].strip().splitlines():
         line, *typed = step.strip().removeprefix("! ").split(" < ")
@@ -453,6 +463,8 @@ async def test_transcript(shell: Shell, stream: str, verb: str) -> None:
             lines.append(format_step(" < ".join([f"{line}  # on a terminal", *typed]), output))
         else:
             lines.append(format_step(line, await asyncio.to_thread(shell.run, *words)))
+        if line == "restart group/b":
+            await wait_for_ready_status(cluster, "b")
     text = "\n".join(lines)
     path = FOLDER / f"{verb}.txt"
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
