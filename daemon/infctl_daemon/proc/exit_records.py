@@ -72,11 +72,11 @@ def write(folder: Path, record: ExitRecord) -> None:
     # the new record comes first, also if the clock has been set back
     records = sorted(read(folder, record.group), key=lambda ended: ended.launch != record.launch)
     served = [ended for ended in records if ended.has_served]
-    kept = {ended.launch for ended in (*records[:MAX_RECORDS], *served[:1])}
+    kept_launches = {ended.launch for ended in (*records[:MAX_RECORDS], *served[:1])}
     for old in records:
-        if old.launch not in kept:
+        if old.launch not in kept_launches:
             (records_dir / f"{old.launch}.json").unlink(missing_ok=True)
-    _drop_logs(folder, record.group, kept)
+    _drop_logs(folder, record.group, kept_launches)
 
 
 def prune_logs(folder: Path, group: str, current_launch: str) -> None:

@@ -16,14 +16,13 @@ from infctl.cli.output.page import print_page
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import open_cluster
-from infctl.client.ops.kv_store import PREFIXES, examine, stores_of
+from infctl.client.ops.kv_store import PREFIXES, VERIFY_SECONDS, examine, stores_of
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
 from infctl.store.records.kv_store import KvStore
 from infctl.view.reports.kv_store import as_documents, describe
 
 LIST_SECONDS = 120.0
-VERIFY_SECONDS = 3600.0
 
 HELP = """Inspect and clean the KV that a pool's groups share (spec.kvStore).
 

@@ -45,8 +45,6 @@ from infctl.view.redact import is_secret
 from infctl.view.reports import check_steps as steps
 from infctl.view.state.snapshot import Snapshot
 
-VERIFY_SECONDS = 3600.0  # as for `infctl kv verify`
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckPlan:
@@ -184,7 +182,8 @@ class CheckRun:
             return steps.skip(steps.KV_STORE, "the pool has no KV store", hint)
         self._on_progress("verifying the KV store")
         snapshot = await read_prefixes(target.store, target.keys, kv_store.PREFIXES)
-        report = await kv_store.examine(snapshot, target.keys.cluster, target.pool, store, VERIFY_SECONDS, verify=True)
+        timeout = kv_store.VERIFY_SECONDS
+        report = await kv_store.examine(snapshot, target.keys.cluster, target.pool, store, timeout, verify=True)
         return steps.judge_kv_store(report)
 
 

@@ -18,6 +18,7 @@ from infctl.view.state.kv_use import PoolKvUse, judge_kv_use
 from infctl.view.state.snapshot import Snapshot
 
 PREFIXES = ("pools", "groups", "endpoints")
+VERIFY_SECONDS = 3600.0  # it reads every block, and a store may hold hundreds of gigabytes
 
 
 def stores_of(snapshot: Snapshot, pool: str) -> dict[str, KvStore]:
