@@ -45,7 +45,7 @@ class Suspect:
         return self.marks > 0 and not self.has_passed(tokens)
 
     def without(self, explained: Container[str]) -> Suspect:
-        """Drop the crashes for which another request has been refused."""
+        """Drop the crashes that the load or another request explains."""
         if self.marks >= MARKS_FOR_REFUSAL:
             return self
         launches = tuple(launch for launch in self.launches if launch not in explained)

@@ -52,6 +52,15 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
     return []
 
 
+def find_overloads(evidence: Sequence[Crash], sustained: int, *, has_limit: bool) -> list[str]:
+    """Return the launches whose crash the load explains so well that it counts against no request.
+
+    Two crashes are too few, because a poison request that exhausts the memory causes as many.
+    """
+    launches = [crash.launch for crash in evidence if crash.load > sustained]
+    return launches if has_limit or len(launches) >= MIN_CRASHES else []
+
+
 def lower_limit(crash_load: int, sustained: int) -> int:
     """Return half the load that crashed, or more if that is known to be safe."""
     return max(crash_load // 2, sustained if sustained < crash_load else 0)

@@ -93,12 +93,15 @@ async def test_raising_too_far_costs_one_engine_and_no_request(tmp_path):
 @pytest.mark.simulated
 async def test_load_that_grows_slowly_is_limited_although_a_request_was_blamed(tmp_path):
     """The request that is one too many looks like poison."""
+    errors = []
 
     async def send(number):
         await asyncio.sleep(number)
         prompt = [20 + number]
         while True:
             seen = await watch(cluster.url, body(prompt=prompt, tokens=2000), timeout=300)
+            if seen.error:
+                errors.append(seen.error)
             if seen.error and not seen.error["retryable"]:
                 prompt.append(5)
             await asyncio.sleep(0.5)
@@ -108,5 +111,16 @@ async def test_load_that_grows_slowly_is_limited_although_a_request_was_blamed(t
         assert (await until(lambda: read_limit(cluster), 120, "the pool has a limit")).limit <= SAFE_LOAD
         await asyncio.sleep(10)
         assert await read_limit(cluster) and len(await cluster.faults()) == 3
+        _, verdicts, _ = await cluster.cli("get", "verdicts", "-o", "name")
+        assert verdicts.split() == ["verdict/tiny.unified"], "the request is no longer refused"
+
+        async def has_gone_too_far():
+            return (await read_limit(cluster)).setbacks
+
+        errors.clear()
+        await until(has_gone_too_far, 200, "the limit has been raised too far", every=1)
+        await cluster.healthy("a")
+        assert len(await cluster.faults()) == 4
+        assert all("migration limit" in error["message"] for error in errors), "that crash counts against no request"
         for sender in senders:
             sender.cancel()

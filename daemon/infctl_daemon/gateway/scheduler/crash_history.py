@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+from collections import deque
+from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -18,6 +20,7 @@ from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 from infctl_daemon.gateway.streams.stream import Stream
 
 MAX_REQUESTS = 4096  # the streams of several full decode nodes
+MAX_OVERLOADS = 64  # more crashes than a waiting request outlasts
 RENEW_SECONDS = 300.0  # at most one write in this time, however often a refused request comes
 
 
@@ -28,6 +31,7 @@ class CrashHistory:
         self._digests: WeakKeyDictionary[Stream, str] = WeakKeyDictionary()
         self._prompt_lengths: set[int] | None = None  # of the records; it spares most of the hashing
         self._refused_launches: list[tuple[str, ...]] | None = None
+        self._overloads: deque[str] = deque(maxlen=MAX_OVERLOADS)
         verdicts.on_change = self._clear_caches
 
     def _clear_caches(self) -> None:
@@ -84,13 +88,24 @@ class CrashHistory:
     def confirm(self, stream: Stream) -> bool:
         """Declare a request poison if no other is refused for its last crash. Return whether that is new."""
         record = self.find(stream)
-        if record is None or record.is_refused or record.marks < MARKS_FOR_REFUSAL:
-            return False
-        refused = sum(other.launches[-1:] == record.launches[-1:] for other in self._list_refused())
-        if not is_poison(Suspect(marks=record.marks, rivals=record.rivals), refused):
+        if record is None or record.is_refused or not self._stands_out(record):
             return False
         self._put(replace(record, is_refused=True))
         return True
+
+    def _stands_out(self, record: PoisonRecord) -> bool:
+        refused = sum(other.launches[-1:] == record.launches[-1:] for other in self._list_refused())
+        return is_poison(Suspect(marks=record.marks, rivals=record.rivals), refused)
+
+    def has_culprit(self, launch: str) -> bool:
+        return any(launch in record.launches and self._stands_out(record) for record in self._list_refused())
+
+    def excuse(self, overloads: Sequence[str]) -> None:
+        """Drop what is held against requests for the crashes of these launches, which the load has caused."""
+        self._overloads.extend(set(overloads).difference(self._overloads))
+        for record in list(self.verdicts.records.values()):
+            if record.launches and record.launches[-1] in overloads:
+                self.verdicts.delete(record.digest)
 
     def _put(self, record: PoisonRecord) -> None:
         if record.marks >= MARKS_FOR_REFUSAL:
@@ -107,13 +122,11 @@ class CrashHistory:
         return [record for record in self.verdicts.records.values() if record.marks >= MARKS_FOR_REFUSAL]
 
     def list_explained_launches(self, new_crash: str = "") -> set[str]:
-        """Return the launches for whose crash a request was refused, other than by a quicker peer after `new_crash`."""
+        """Return the launches that load or a refused request crashed, unless a peer refused it for `new_crash`."""
         if self._refused_launches is None:
             self._refused_launches = [record.launches for record in self._list_refused()]
-        return {launch for launches in self._refused_launches if new_crash not in launches for launch in launches}
-
-    def is_poisoned(self, launch: str) -> bool:
-        return any(record.is_refused and launch in record.launches for record in self.verdicts.records.values())
+        earlier = (launches for launches in self._refused_launches if new_crash not in launches)
+        return set(self._overloads).union(*earlier)
 
     def digest(self, stream: Stream) -> str:
         """Identify what the engine gets, apart from the seed, which the gateway may have drawn."""

@@ -20,6 +20,7 @@ from infctl.domain.routing.load_limit import (
     EVIDENCE_SECONDS,
     Crash,
     find_evidence,
+    find_overloads,
     lower_limit,
     raise_limit,
     seconds_until_raise,
@@ -80,13 +81,12 @@ class LoadLimits:
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
         running = min(load, group.max_running or evidence.max_running or load)
         evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory))
-        if self.history.is_poisoned(notice.launch):
-            return  # It counts only if crashes go on without that request, which may have been just one too many.
         sustained = max(evidence.sustained_at, default=0)
         groups = len(self._list_groups()[name])
         crashes = find_evidence(evidence.crashes, sustained, groups, current.limit if current else 0)
-        if not crashes:
-            return
+        self.history.excuse(find_overloads(crashes, sustained, has_limit=current is not None))
+        if not crashes or self.history.has_culprit(notice.launch):
+            return  # It counts if crashes go on without that request, which may have been just one too many.
         crash_load = min(crash.load for crash in crashes)
         limit = lower_limit(crash_load, sustained)
         launches = tuple(crash.launch for crash in crashes)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from infctl.domain.routing.load_limit import Crash, find_evidence
+from infctl.domain.routing.load_limit import Crash, find_evidence, find_overloads
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,20 @@ from infctl.domain.routing.load_limit import Crash, find_evidence
 def test_evidence(loads, is_out_of_memory, sustained, groups, follows_load):
     crashes = [Crash(str(number), 0.0, load, is_out_of_memory) for number, load in enumerate(loads)]
     assert bool(find_evidence(crashes, sustained, groups)) is follows_load
+
+
+@pytest.mark.parametrize(
+    ("loads", "has_limit", "overloads"),
+    [
+        pytest.param([13, 13], False, 0, id="as many as a poison request causes"),
+        pytest.param([13, 13, 13], False, 3, id="more"),
+        pytest.param([13], True, 1, id="a raise that went too far"),
+        pytest.param([12], True, 0, id="at a load that engines bear"),
+    ],
+)
+def test_which_crashes_count_against_no_request(loads, has_limit, overloads):
+    crashes = [Crash(str(number), 0.0, load, is_out_of_memory=True) for number, load in enumerate(loads)]
+    assert len(find_overloads(crashes, 12, has_limit=has_limit)) == overloads
 
 
 @pytest.mark.parametrize(("load", "lowers_limit"), [(2, False), (8, True)])
