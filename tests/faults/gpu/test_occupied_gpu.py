@@ -1,4 +1,4 @@
-"""A process that came to a GPU while its engine served does not keep the pool down after a crash."""
+"""A process that came to a GPU while its engine served does not keep the group down after a crash."""
 
 import pytest
 
@@ -10,11 +10,12 @@ from tests.support.gpu.gpus import FakeGpus
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
 
 
-async def test_the_only_replica_starts_beside_another_process(tmp_path):
+async def test_a_replica_that_has_run_starts_beside_another_process(tmp_path):
     gpus = FakeGpus(tmp_path)
     try:
-        async with running(tmp_path / "c", ["a"], tp=1, gpus={"a": [0]}, **watching(tmp_path, gpus), **SPEC) as cluster:
-            (first,) = await cluster.ready("a")
+        settings = {"gpus": {"a": [0], "peer": [2]}, **watching(tmp_path, gpus), **SPEC}
+        async with running(tmp_path / "c", ["a", "peer"], tp=1, **settings) as cluster:
+            first, _ = await cluster.ready("a", "peer")
             for index in (0, 1):
                 gpus.nvml.gpu(index, owner=f"4000000 {3 << 30}")
             await wait_for_sample(cluster)
@@ -23,8 +24,8 @@ async def test_the_only_replica_starts_beside_another_process(tmp_path):
             (await cluster.rank("a", 0)).kill()
             await wait_for_message(cluster, "a", "is still using it")
             await cluster.ready("a", above=first.generation, timeout=180)
-            assert (await watch(cluster.url, body(tokens=5))).done
-            assert any("no other group of the pool serves" in event.message for event in await cluster.events())
+            assert (await watch(cluster.url, body(tokens=5), group="a")).done
+            assert any("no fault is known" in event.message for event in await cluster.events())
             assert not (await cluster.status("new")).launch
     finally:
         gpus.close()

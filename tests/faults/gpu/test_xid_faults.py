@@ -147,13 +147,18 @@ async def test_a_gpu_that_needs_a_reset_is_found_without_any_line(cluster: Clust
 
 async def test_a_driver_that_hangs_stops_nothing_that_runs(cluster: Cluster, gpus: FakeGpus) -> None:
     (before,) = await cluster.ready("a")
-    gpus.nvml.sleeps("nvmlDeviceGetFieldValues", 60.0)
+    gpus.nvml.sleeps("nvmlDeviceGetFieldValues", 600.0)
     await gpu_is(cluster, 0, "unknown", 30.0)
     gpus.kernel.write("NVRM: something of no interest")
     served = await watch(cluster.url, body(tokens=5), group="a")
     assert served.error is None
     after = await cluster.endpoint("a")
     assert after is not None and after.launch == before.launch
+    await until(lambda: "driver-silent" in cluster.log("noded"), 30, "the daemon has noticed the hang")
+    (await cluster.rank("a", 0)).kill()
+    await cluster.ready("a", above=before.generation)
+    assert (await gpu_at(cluster, 0)).state == "unknown", "a restart does not wait for the driver"
+    assert not await cluster.events("launch.warning")
 
 
 async def test_a_storm_of_equal_lines_is_one_finding_with_their_count(cluster: Cluster, gpus: FakeGpus) -> None:

@@ -1,7 +1,7 @@
 """Decides whether a group may start on this host's GPUs, and starts the GPU checks that findings require.
 
-Invariants: nothing starts on a GPU that is held, unknown or being checked; a pending check runs as soon as the GPU is
-idle, whether or not a group is waiting; with checks disabled, none stays pending.
+Invariants: nothing starts on a GPU that is held or being checked, and nothing new on an unknown one; a pending check
+runs as soon as the GPU is idle, whether or not a group is waiting; with checks disabled, none stays pending.
 """
 
 from __future__ import annotations
@@ -89,6 +89,8 @@ class GpuAdmission:
             # NVML knows our processes by other pids, so the group would wait for ever for its own standby.
             rules = rules.allow_any_memory_use()
         ranks = spec.ranks_per_host
+        if state.silent and self._context.state.read(spec.name).generation:
+            rules = replace(rules, require_nvml=False)  # it has run here, and waiting for NVML repairs nothing
         if sample is None and time.monotonic() - self._began < FIRST_SAMPLE_SECONDS:
             rules = replace(rules, require_nvml=True)
         refusal = refuse(

@@ -16,7 +16,6 @@ import msgspec
 from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
-from infctl.domain.model import Role
 from infctl.ports.store import Get
 from infctl.store.codec import BadRecord, decode
 from infctl.store.pool_revisions import pool_for_revision
@@ -55,30 +54,19 @@ class Registrar:
         self._refused_since: float | None = None
 
     async def _check_gpus(self, spec: GroupSpec) -> str:
-        """Return why the GPUs cannot take the group. Only a fault keeps a pool down that has run here."""
+        """Return why the GPUs cannot take the group. Only a fault keeps a group down that has run here."""
         context = self._context
         if refusal := await context.gpus.refuse(spec):
             self._refused_since = self._refused_since or time.monotonic()
             is_overdue = time.monotonic() - self._refused_since >= MAX_GPU_WAIT_SECONDS
-            if not is_overdue or not context.state.read(self._group).generation or await self._has_ready_peer(spec):
+            if not is_overdue or not context.state.read(self._group).generation:
                 return refusal
             if fault := await context.gpus.refuse(spec, faults_only=True):
                 return fault
-            message = f"starting because no other group of the pool serves, after {refusal}"
+            message = f"starting because no fault is known, after {refusal}"
             context.events.emit("launch.warning", f"group/{self._group}", message=message)
         self._refused_since = None
         return ""
-
-    async def _has_ready_peer(self, spec: GroupSpec) -> bool:
-        async with asyncio.timeout(STORE_DEADLINE):
-            published = await self._context.store.range(self._context.keys.endpoints)
-        for kv in published.kvs:
-            with contextlib.suppress(BadRecord):
-                peer = decode(EndpointRecord, kv.value)
-                has_same_job = spec.role in (peer.role, Role.UNIFIED)
-                if peer.pool == spec.pool and peer.state == "ready" and has_same_job:
-                    return True
-        return False
 
     async def claim_launch(self, above: int, standby: Standby) -> tuple[GroupEvent, Launch | None]:
         """Claim the next launch, or defer if a prerequisite is missing."""
