@@ -15,6 +15,7 @@ import aiohttp
 
 from infctl.domain.gpu.findings.app_rules import BURST_SECONDS
 from infctl.domain.operations.planner import sleep
+from infctl_daemon.engine import warmup
 from infctl_daemon.engine.sim import tree
 from infctl_daemon.node.groups import executor
 from infctl_daemon.proc import tree as process_tree
@@ -27,6 +28,7 @@ from tests.simulation.system.kernel import Process
 from tests.simulation.verdicts import AGENTS_PER_REPLICA, LOAD_SECONDS, SECONDS, SHORT_SECONDS
 
 ONE_LOAD_SECONDS = 900  # a fault of some minutes, a load, and some work after it
+TWO_LOADS_SECONDS = ONE_LOAD_SECONDS + LOAD_SECONDS
 IMPORT_SECONDS = 60  # the part of a load that a standby saves
 CRASH_SECONDS = 30  # from a start that fails to its exception
 XID_SECONDS = BURST_SECONDS + 10  # between two faults that count separately
@@ -93,6 +95,21 @@ async def _roll_out_without_two_daemons(fleet: Fleet, *, are_hosts_dead: bool) -
             tasks.create_task(_crash_ranks(300, lambda rank: rank.host in hosts))
         await asyncio.sleep(30)
         await fleet.roll_out(*_NEW_FLAGS)
+
+
+async def _roll_out_crashing_warm_up(fleet: Fleet) -> None:
+    await fleet.roll_out(*_NEW_FLAGS, "--sim-poison-token", str(warmup.PROMPT[0]))
+
+
+async def _crash_once_in_warm_up(fleet: Fleet) -> None:
+    """The first rank of a new template crashes just after its load."""
+    began = kernel.now
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(fleet.roll_out(*_NEW_FLAGS))
+        while not (ranks := [rank for rank in _list_ranks() if rank.started_at > began]):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(ranks[0].started_at + LOAD_SECONDS + WARM_UP_SECONDS / 3 - kernel.now)
+        ranks[0].exit(1)
 
 
 async def _break_host(fleet: Fleet) -> None:
@@ -274,6 +291,8 @@ _SCENARIOS = {
     "unlucky-rollout": _make(partial(_roll_out_failing_starts, 240)),
     "rollout-lost-daemons": _make(partial(_roll_out_without_two_daemons, are_hosts_dead=False)),
     "rollout-lost-hosts": _make(partial(_roll_out_without_two_daemons, are_hosts_dead=True)),
+    "crashing-warm-up": _make(_roll_out_crashing_warm_up, TWO_LOADS_SECONDS),
+    "unlucky-warm-up": _make(_crash_once_in_warm_up, TWO_LOADS_SECONDS),
     "bad-host": _make(_break_host),
     "repaired-host": _make(_break_host_and_then_need_it),
     "late-host": _make(_add_replica_before_its_host),

@@ -86,7 +86,7 @@ async def test_warm_up_can_be_disabled(tmp_path: Path) -> None:
 
 
 async def test_crashing_warm_up_is_skipped_next_launch(cluster: Cluster) -> None:
-    restart = {"attempts": 1, "firstDelaySeconds": 0.1}
+    restart = {"firstDelaySeconds": 0.1}
     await cluster.apply_groups(["b"], tp=1, sim=["--sim-poison-token", str(PROMPT[0])], health=ON, restart=restart)
     await cluster.ready("b")
     assert await restarts(cluster, "b") == 1
@@ -146,7 +146,7 @@ async def test_group_killed_in_its_first_warm_up_continues_a_grammar(tmp_path: P
 @pytest.mark.parametrize("way_back", ["restart", "peer"])
 async def test_warm_up_that_crashed_is_tried_again(tmp_path: Path, way_back: str) -> None:
     async with running(tmp_path, ()) as cluster:
-        crashes = kill_in_warm_up(cluster, "a", 2, signal.SIGALRM)  # like SIGSEGV, but without a core file
+        crashes = kill_in_warm_up(cluster, "a", 1, signal.SIGALRM)  # like SIGSEGV, but without a core file
         await asyncio.gather(cluster.apply_groups(["a"], **SLOW_WARMUP), crashes)
         await cluster.ready("a")
         await asyncio.sleep(7)  # past the first recheck, which must not risk the serving engine

@@ -1,7 +1,7 @@
 """Warms up a group's launches and proves their capabilities, leaving out what has crashed them (ADR 28).
 
-Invariants: one failure is an accident, unless the group cannot afford another; a serving launch is probed for what
-was left out only if something speaks against the verdict, because its clients would pay for a crash.
+Invariants: one failure is enough, because each costs a load, unless it may be an accident; a serving launch is probed
+for what was left out only if something speaks against the verdict, because its clients would pay for a crash.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from infctl_daemon.runtime.ticker import next_tick
 from infctl_engine import slices
 from infctl_engine.hooks import failure_marker
 
-FAILURES_TO_BLAME = 2
+FAILURES_TO_BLAME = 2  # if one may be an accident
 RECHECK_POLICY = RestartPolicy(first_delay=5.0, max_delay=MAX_RETRY)  # interrupted streams are replayed first
 
 
@@ -123,7 +123,7 @@ class FirstUse:
             return
         self._may_be_accident |= was_killed(reason, launch.precedence)
         self._failures += 1
-        if self._failures < FAILURES_TO_BLAME and not is_budget_spent:
+        if self._may_be_accident and self._failures < FAILURES_TO_BLAME and not is_budget_spent:
             return
         if stage == "check":
             self._is_check_safe = False
