@@ -37,9 +37,7 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
             return crash.load > max(1, sustained // 2)
         return crash.load > max(1, sustained)
 
-    if not follows_load(crashes[-1]):
-        return []
-    if limit and crashes[-1].load >= NEAR_LIMIT * limit:
+    if limit and crashes[-1].load >= max(2, NEAR_LIMIT * limit):  # an engine may bear too much for a while
         return [crashes[-1]]
     candidates = list(filter(follows_load, crashes))
     for needed, evidence in (
@@ -61,9 +59,13 @@ def find_overloads(evidence: Sequence[Crash], sustained: int, *, has_limit: bool
     return launches if has_limit or len(launches) >= MIN_CRASHES else []
 
 
-def lower_limit(crash_load: int, sustained: int) -> int:
-    """Return half the load that crashed, or more if that is known to be safe."""
-    return max(crash_load // 2, sustained if sustained < crash_load else 0)
+def lower_limit(crash: Crash, sustained: int) -> int:
+    """Return half the load that crashed, or more if engines have borne more."""
+    if crash.load > sustained:
+        return max(crash.load // 2, sustained)
+    if crash.is_out_of_memory:
+        return crash.load // 2
+    return crash.load - max(1, crash.load // 8)  # only one step, because the crash may have another cause
 
 
 def raise_limit(limit: int) -> int:

@@ -87,8 +87,9 @@ class LoadLimits:
         self.history.excuse(find_overloads(crashes, sustained, has_limit=current is not None))
         if not crashes or self.history.has_culprit(notice.launch):
             return  # It counts if crashes go on without that request, which may have been just one too many.
-        crash_load = min(crash.load for crash in crashes)
-        limit = lower_limit(crash_load, sustained)
+        lightest = min(crashes, key=lambda crash: crash.load)
+        crash_load = lightest.load
+        limit = lower_limit(lightest, sustained)
         launches = tuple(crash.launch for crash in crashes)
         setbacks = 0
         if current is not None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from infctl.domain.routing.load_limit import Crash, find_evidence, find_overloads
+from infctl.domain.routing.load_limit import Crash, find_evidence, find_overloads, lower_limit
 
 
 @pytest.mark.parametrize(
@@ -35,6 +35,12 @@ def test_evidence(loads, is_out_of_memory, sustained, groups, follows_load):
 def test_which_crashes_count_against_no_request(loads, has_limit, overloads):
     crashes = [Crash(str(number), 0.0, load, is_out_of_memory=True) for number, load in enumerate(loads)]
     assert len(find_overloads(crashes, 12, has_limit=has_limit)) == overloads
+
+
+@pytest.mark.parametrize(("is_out_of_memory", "limit"), [(False, 14), (True, 8)])
+def test_crash_lowers_a_limit_that_engines_have_borne_for_a_while(is_out_of_memory, limit):
+    (crash,) = find_evidence([Crash("a", 0.0, 16, is_out_of_memory)], 16, 2, limit=16)
+    assert lower_limit(crash, 16) == limit
 
 
 @pytest.mark.parametrize(("load", "lowers_limit"), [(2, False), (8, True)])
