@@ -36,6 +36,7 @@ class Agents:
     max_steps: int = 10**6
     shared_tokens: int = 0
     has_sessions: bool = False
+    frequency_penalty: float = 0.0  # a replay then needs a capability
 
 
 @dataclass
@@ -63,6 +64,8 @@ class Step:
 async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents: Agents, step: Step) -> str:
     """Try the step once. Return its error, or ""."""
     sampling = {"temperature": 0, "max_new_tokens": agents.output_tokens, "ignore_eos": True}
+    if agents.frequency_penalty:
+        sampling["frequency_penalty"] = agents.frequency_penalty
     body = {"input_ids": prompt, "sampling_params": sampling, "stream": True}
     headers = {"x-infctl-session": str(step.agent)} if agents.has_sessions else {}
     reader = Reader()

@@ -55,6 +55,7 @@ class Fleet(contextlib.AsyncExitStack):
         self.pool: dict[str, object] = {}
         self.template: dict[str, object] = {}
         self.gateway_flags: list[str] = []
+        self.has_pairs = False  # each replica is then a prefill and a decode group; only under infctl
         self.max_engines = MAX_ENGINES
         self.gpus: Gpus | None = None
         self.folder = folder
@@ -69,7 +70,8 @@ class Fleet(contextlib.AsyncExitStack):
                 status = await response.json()
         except aiohttp.ClientError:
             return 0
-        return len(set(status["routable"]).difference(status.get("quarantined", ())))
+        groups = len(set(status["routable"]).difference(status.get("quarantined", ())))
+        return groups // 2 if self.has_pairs else groups
 
     async def count_requests(self, http: aiohttp.ClientSession) -> list[int]:
         """Ask each engine for its running and waiting requests. One that is down has none."""
@@ -164,13 +166,13 @@ class Infctl(Fleet):
             "env": ENGINE_ENV,
             **self.template,
         }
-        self._spec = {
-            "model": MODEL,
+        role = {
             "replicas": self.replicas,
-            "launchWaitSeconds": LOAD_DEADLINE,
             "placement": {"useGpus": self.gpus is not None, "maxPerNode": 1},
             "template": template,
         }
+        self._spec = {"model": MODEL, "launchWaitSeconds": LOAD_DEADLINE}
+        self._spec |= {"prefill": role, "decode": role} if self.has_pairs else role
         await self.change_pool(**self.pool)
 
     def _add_hosts(self, total: int) -> None:

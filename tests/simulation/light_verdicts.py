@@ -17,6 +17,7 @@ from infctl.domain.gpu.findings.app_rules import BURST_SECONDS
 from infctl.domain.operations.planner import sleep
 from infctl_daemon.engine import warmup
 from infctl_daemon.engine.sim import tree
+from infctl_daemon.gateway.health.pair_canary import PairCanary
 from infctl_daemon.node.groups import executor
 from infctl_daemon.proc import tree as process_tree
 from tests.simulation.agents import Agents
@@ -26,6 +27,7 @@ from tests.simulation.scenario import Scenario
 from tests.simulation.system import kernel, loop
 from tests.simulation.system.kernel import Process
 from tests.simulation.verdicts import AGENTS_PER_REPLICA, LOAD_SECONDS, SECONDS, SHORT_SECONDS
+from tests.support.engines.engine_env import ENGINE_ENV
 
 ONE_LOAD_SECONDS = 900  # a fault of some minutes, a load, and some work after it
 TWO_LOADS_SECONDS = ONE_LOAD_SECONDS + LOAD_SECONDS
@@ -239,7 +241,35 @@ async def _leave_stuck_rank(fleet: Fleet, *, holds_gpu: bool) -> None:
         await _crash_ranks(180, lambda other: _is_on_first_host(other) and other is not rank)
 
 
-def _make(faults, seconds: float = ONE_LOAD_SECONDS, *set_up, **fields) -> Scenario:
+# Replays and pairs
+
+
+async def _kill_beside_wrong_receipts(seconds: float, fleet: Fleet) -> None:
+    """For so long, the last engine does not confirm that it has restored a request's penalties."""
+    fleet.inject(fleet.replicas - 1, "plugin", mode="wrong-receipt")
+    await fleet.kill_engine(0)
+    await asyncio.sleep(seconds)
+    if fleet.replicas > 1:
+        fleet.inject(fleet.replicas - 1, "clear")
+
+
+def _use_pairs(fleet: Fleet) -> None:
+    fleet.has_pairs = True
+    fleet.template["env"] = ENGINE_ENV | {"KV_TRANSFER_FAULTS": str(fleet.folder)}
+
+
+def _never_suspect_pairs(_: Fleet) -> None:
+    PairCanary.transfer_failed = lambda *_: None
+
+
+async def _reset_transfers(seconds: float, fleet: Fleet) -> None:
+    fault = fleet.folder / f"{MODEL}-prefill-0"
+    fault.write_text("reset\n")
+    await asyncio.sleep(seconds)
+    fault.unlink()
+
+
+def _make(faults, seconds: float = ONE_LOAD_SECONDS, *set_up, agents: Agents = _AGENTS, **fields) -> Scenario:
     async def run_until_the_end(fleet: Fleet) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -250,6 +280,7 @@ def _make(faults, seconds: float = ONE_LOAD_SECONDS, *set_up, **fields) -> Scena
         seconds=seconds,
         load_seconds=LOAD_SECONDS,
         warm_up_seconds=WARM_UP_SECONDS,
+        agents=agents,
         engine_args=_COSTS,
         must_recover=False,
         can_be_real=False,
@@ -272,6 +303,14 @@ def _make_sleep(failing_seconds: float, seconds: float) -> Scenario:
 def _make_kv_store(seconds: float) -> Scenario:
     faults = partial(_kill_without_kv_store, seconds)
     return _make(faults, ONE_LOAD_SECONDS, _use_kv_store, set_up_control=lambda fleet: fleet.pool.pop("kvStore"))
+
+
+def _make_receipts(seconds: float) -> Scenario:
+    return _make(partial(_kill_beside_wrong_receipts, seconds), agents=replace(_AGENTS, frequency_penalty=0.1))
+
+
+def _make_pairs(seconds: float) -> Scenario:
+    return _make(partial(_reset_transfers, seconds), SHORT_SECONDS, _use_pairs, set_up_control=_never_suspect_pairs)
 
 
 def _make_standby(seconds: float) -> Scenario:
@@ -310,10 +349,14 @@ _SCENARIOS = {
     "repaired-standby": _make_standby(60),
     "stuck-rank": _make(partial(_leave_stuck_rank, holds_gpu=True)),
     "harmless-stuck-rank": _make(partial(_leave_stuck_rank, holds_gpu=False)),
+    "wrong-receipts": _make_receipts(400),
+    "brief-wrong-receipts": _make_receipts(5),
+    "broken-transfers": _make_pairs(240),
+    "brief-broken-transfers": _make_pairs(10),
 }
 LIGHT_SCENARIOS = {
     f"{name}-{replicas}": replace(
-        scenario, replicas=replicas, agents=replace(_AGENTS, count=AGENTS_PER_REPLICA * replicas)
+        scenario, replicas=replicas, agents=replace(scenario.agents, count=AGENTS_PER_REPLICA * replicas)
     )
     for name, scenario in _SCENARIOS.items()
     for replicas in (1, 2, 4)
