@@ -49,6 +49,31 @@ def test_the_report_keeps_flags_but_no_secret_prompt_or_answer():
     assert all(kept in text for kept in ("llama", "float32", "--hf-token", "NOTE", "parsed differently"))
 
 
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ["--model-loader-extra-config", '{"token": "planted"}'],
+        ['--hicache-storage-backend-extra-config={"account_key": "planted"}'],
+        ["--watermark-key", "planted"],
+        ["--lora-paths", "a=/adapters/a", "b=https://example.org/b?sig=planted"],
+    ],
+)
+def test_the_report_hides_secrets_that_a_flag_is_not_named_after(flags):
+    group = GroupSpec(
+        name="a",
+        pool="p",
+        node="n1",
+        model_path="https://example.org/m?X-Amz-Signature=planted",
+        max_running=4,
+        max_queued=4,
+        engine_args=[*flags, "--enable-metrics", "--page-size=16", "--dtype", "float32"],
+    )
+    setup = describe_setup(Snapshot(pools={"p": PoolSpec(name="p", model="llama")}, groups={"a": group}), "p")
+    text = json.dumps(build_document(METADATA, setup, [], []))
+    assert "planted" not in text and "https://example.org/m" in text and flags[0].partition("=")[0] in text
+    assert '"--enable-metrics", "--page-size=16", "--dtype", "float32"' in text
+
+
 def test_parity_is_skipped_without_the_engine_and_a_move_is_judged_apart():
     without_engine = skipped_check(ENGINE_CHECK, "it takes the admin role")
     outcome = parity(without_engine, Check("question, whole", True, "equal"), Check("migration", False, "differs"))
