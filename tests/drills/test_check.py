@@ -16,7 +16,8 @@ ONE_REPLICA = ("--engine", "sim", "--max-running-requests", "4")
 TWO_REPLICAS = (*ONE_REPLICA, "--replicas", "2")
 POLICY = {"apiVersion": "infctl/v1", "kind": "Policy", "metadata": {"name": "default"}}
 API_KEY = "planted-api-key"
-ENVIRONMENT = {"INFCTL_API_KEY": API_KEY, "HF_TOKEN": "planted-token", "SGLANG_NOTE": "planted-value"}
+KEY_FROM_FILE = f"{API_KEY}\r\n"
+ENVIRONMENT = {"INFCTL_API_KEY": KEY_FROM_FILE, "HF_TOKEN": "planted-token", "SGLANG_NOTE": "planted-value"}
 GPU_IS_LOST = 15
 
 
@@ -86,6 +87,9 @@ def test_what_cannot_run_is_skipped_and_says_how_to_enable_it(tmp_path):
         (tmp_path / "file").touch()
         unwritable = home.run("drill", "check", "--force", "--yes", "-f", str(tmp_path / "file/report.json"))
         assert (unwritable.returncode, unwritable.stdout) == (2, "")
+        two_keys = home.run(*check(home), INFCTL_API_KEY=KEY_FROM_FILE * 2)
+        assert (two_keys.returncode, two_keys.stdout) == (2, "")
+        assert "INFCTL_API_KEY" in two_keys.stderr and API_KEY not in two_keys.stderr
         home.infctl(*check(home))
         assert read_launches(home) == launches
     hints = {name: step["hint"] for name, step in read_steps(home).items() if step["result"] == "skipped"}

@@ -23,7 +23,7 @@ from infctl.client.local.dev import dev_cluster
 from infctl.client.local.plan import MODEL, Engine, Layout, read_facts
 from infctl.client.ops.policy import read_policy
 from infctl.client.state.read import read_prefixes
-from infctl.domain.errors import Conflict, NotFound
+from infctl.domain.errors import Conflict, NotFound, UsageError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
 
@@ -73,7 +73,7 @@ async def open_dev_target(cluster_target: ClusterTarget) -> AsyncIterator[DrillT
 async def open_live_target(
     cluster_target: ClusterTarget, pool: str, *, harmless: bool = False
 ) -> AsyncIterator[DrillTarget]:
-    """Target one pool of a live cluster, by default its only pool. Raises Conflict or NotFound.
+    """Target one pool of a live cluster, by default its only pool. Raises Conflict, NotFound or UsageError.
 
     The policy must allow drills, unless they are `harmless`.
     """
@@ -92,7 +92,9 @@ async def open_live_target(
                 f"no pool {name!r}" if name else "name the pool to drill", hint=f"pass --pool with one of: {pool_names}"
             )
         exact = all(endpoint.deterministic for endpoint in snapshot.endpoints.values() if endpoint.pool == name)
-        key = os.environ.get("INFCTL_API_KEY", "")
+        key = os.environ.get("INFCTL_API_KEY", "").strip()
+        if not (key.isascii() and key.isprintable()):  # the HTTP client's error would quote it
+            raise UsageError("INFCTL_API_KEY has a character that no key has", hint="set it to one key, on one line")
         headers = {"authorization": f"Bearer {key}"} if key else {}
         ca = str(cluster_target.tls.ca or "") if cluster_target.tls else ""
         description = f"pool/{name} of {cluster_target.origin}"
