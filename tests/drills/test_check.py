@@ -5,6 +5,7 @@ import subprocess
 import time
 
 import httpx
+import psutil
 import pytest
 
 from tests.support.clusters.serve import INFCTL, Home, serving
@@ -95,6 +96,22 @@ def test_what_cannot_run_is_skipped_and_says_how_to_enable_it(tmp_path):
     hints = {name: step["hint"] for name, step in read_steps(home).items() if step["result"] == "skipped"}
     assert all("INFCTL_API_KEY" in hints[name] for name in ("parity", "move", "throughput"))
     assert "--force" in hints["kill"] and "--kv-in-memory" in hints["kv-store"]
+
+
+@pytest.mark.simulated
+def test_a_frozen_gateway_is_named_after_two_minutes_and_the_run_goes_on(tmp_path):
+    home = Home(tmp_path)
+    with serving(home, *ONE_REPLICA):
+        records = json.loads((tmp_path / "state/infctl/serve/0/processes.json").read_text())
+        (gateway,) = [psutil.Process(record["pid"]) for record in records if record["name"] == "gateway"]
+        gateway.suspend()
+        try:
+            process = home.run(*check(home))
+        finally:
+            gateway.resume()
+    assert process.returncode == 1 and "gateway/local did not answer a chat within 120 s" in process.stdout
+    results = read_results(home)
+    assert [results[name] for name in ("parity", "throughput", "kv-store")] == ["failed", "failed", "skipped"]
 
 
 @pytest.mark.long

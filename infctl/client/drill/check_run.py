@@ -141,6 +141,7 @@ class CheckRun:
         return steps.judge_nvml(findings, report.raw)
 
     async def _check_parity(self) -> StepView:
+        self._on_progress("comparing chats")
         self._parity = await ParityRun(find("parity"), self._target, self._on_progress).play()
         history.save(build_drill_report(self._parity))
         return steps.judge_parity(self._parity)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
@@ -18,7 +19,8 @@ from infctl.store.codec import decode
 from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl.store.records.gateways import GatewayRecord
 
-CONNECT_SECONDS = 5.0  # all other waits for a server end with the caller's own limit
+CONNECT_SECONDS = 5.0
+FIRST_CHAT_SECONDS = 120.0  # a busy pool may queue it; later chats end with the caller's own limit
 ONE_TOKEN = {**CHATS[0].body, "max_tokens": 1}
 
 
@@ -55,7 +57,7 @@ async def reach_gateway(target: DrillTarget, endpoint: EndpointRecord, clients: 
             name=name, url=dialable(record.url), http=http, headers=headers, fields={"model": endpoint.model}
         )
         try:
-            await gateway.chat(ONE_TOKEN, Progress(), stream=True)
+            await _ask_for_one_token(gateway)
             return gateway
         except RequestFailed as error:
             failure = error
@@ -76,8 +78,17 @@ async def reach_engine(target: DrillTarget, endpoint: EndpointRecord, clients: A
     http = await clients.enter_async_context(_make_client(target))
     headers = {"authorization": f"Bearer {decode(Secret, secret.value).api_key}"} if secret else {}
     engine = ChatServer(name=f"the engine of group/{endpoint.group}", url=endpoint.url, http=http, headers=headers)
-    await engine.chat(ONE_TOKEN, Progress(), stream=True)
+    await _ask_for_one_token(engine)
     return engine
+
+
+async def _ask_for_one_token(server: ChatServer) -> None:
+    """Raises RequestFailed, also for a frozen server, whose kernel still accepts connections."""
+    try:
+        async with asyncio.timeout(FIRST_CHAT_SECONDS):
+            await server.chat(ONE_TOKEN, Progress(), stream=True)
+    except TimeoutError:
+        raise RequestFailed(f"{server.name} did not answer a chat within {FIRST_CHAT_SECONDS:g} s") from None
 
 
 def _make_client(target: DrillTarget, gateways: Iterable[GatewayRecord] = ()) -> httpx.AsyncClient:
