@@ -114,6 +114,26 @@ def test_a_frozen_gateway_is_named_after_two_minutes_and_the_run_goes_on(tmp_pat
     assert [results[name] for name in ("parity", "throughput", "kv-store")] == ["failed", "failed", "skipped"]
 
 
+@pytest.mark.simulated
+def test_the_results_are_printed_if_files_cannot_be_written_any_more(tmp_path):
+    home = Home(tmp_path)
+    report = tmp_path / "reports/report.json"
+    argv = [*INFCTL, "drill", "check", "--yes", "-f", str(report)]
+    with (
+        serving(home, *ONE_REPLICA, "--sim-decode-seconds", "0.002"),
+        subprocess.Popen(argv, env=home.env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process,
+    ):
+        while not report.exists():
+            assert process.poll() is None
+            time.sleep(0.01)
+        for folder in (report.parent, tmp_path / "state/infctl/drills"):  # unlike a folder's mode, this stops root too
+            folder.rename(folder.with_suffix(".old"))
+            folder.touch()
+        output, errors = process.communicate(timeout=300)
+    assert process.returncode == 1 and "NotWritten" in errors, output + errors
+    assert "PASSED   parity" in output and "kv-store" in output and "the report is" not in output
+
+
 @pytest.mark.long
 @pytest.mark.simulated
 def test_the_only_replica_is_killed_although_it_loads_for_minutes(tmp_path):

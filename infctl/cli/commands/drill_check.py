@@ -21,7 +21,7 @@ from infctl.client.drill.throughput import STREAMS
 from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.model import Drill
 from infctl.domain.drill.plan import PlanRefusal
-from infctl.domain.errors import UsageError
+from infctl.domain.errors import ConfigError, InfctlError, UsageError
 from infctl.view.drill.check_report import PREFIXES, StepView, summarize
 
 HELP = """Check a running model, and write one report to attach to a bug report.
@@ -107,6 +107,11 @@ async def _play(run: CheckRun, path: Path) -> int:
         await run.play()
     finally:
         results = [step.result for step in run.steps.values()]
+        try:
+            run.write_report()
+        except ConfigError as error:
+            hint = "keep the output above, which has each step's result; free disk space, or pass another -f"
+            raise InfctlError(error.message, reason="NotWritten", hint=hint) from None
         io.out(f"{summarize(results)}; the report is {io.printable(str(path))}")
     return 1 if "failed" in results else 0
 

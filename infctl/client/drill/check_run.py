@@ -11,6 +11,7 @@ import json
 import os
 import traceback
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,7 +36,7 @@ from infctl.config.replace_file import replace_file
 from infctl.domain.drill.model import Drill, for_live, for_real_model
 from infctl.domain.drill.outcome import Outcome
 from infctl.domain.drill.plan import PlanRefusal
-from infctl.domain.errors import Conflict, InfctlError
+from infctl.domain.errors import ConfigError, Conflict, InfctlError
 from infctl.store.stamp import now_text
 from infctl.view.doctor.host_report import HostCheckView
 from infctl.view.drill.check_report import StepView, build_document, describe_setup, list_nodes
@@ -103,7 +104,7 @@ class CheckRun:
         }
 
     async def play(self) -> None:
-        """Run every step. Raises CancelledError after a signal, and ConfigError if the report cannot be written."""
+        """Run every step. Raises CancelledError after a signal."""
         task = asyncio.current_task()
         assert task is not None
         runners: dict[str, Callable[[], Awaitable[StepView]]] = {
@@ -117,7 +118,8 @@ class CheckRun:
         }
         for name, runner in runners.items():
             self.steps[name] = await _run_step(name, runner)
-            self.write_report()
+            with suppress(ConfigError):  # the disk may have room later; the caller writes it once more at the end
+                self.write_report()
             self._on_step(self.steps[name])
             if task.cancelling():  # a drill turns its cancellation into an outcome
                 raise asyncio.CancelledError
@@ -126,6 +128,12 @@ class CheckRun:
         """Raises ConfigError."""
         document = build_document(self._metadata, self._setup, list(self.steps.values()), self._secrets)
         replace_file(self._plan.path, json.dumps(document, indent=2) + "\n")
+
+    def _save_drill(self, outcome: Outcome) -> None:
+        try:
+            history.save(build_drill_report(outcome))
+        except ConfigError as error:  # a full disk says nothing about the model
+            self._on_progress(f"infctl drill report will not have this run: {error.message}")
 
     async def _check_cluster(self) -> StepView:
         return steps.judge_doctor((await examine_cluster(self._target.connection)).checks)
@@ -143,7 +151,7 @@ class CheckRun:
     async def _check_parity(self) -> StepView:
         self._on_progress("comparing chats")
         self._parity = await ParityRun(find("parity"), self._target, self._on_progress).play()
-        history.save(build_drill_report(self._parity))
+        self._save_drill(self._parity)
         return steps.judge_parity(self._parity)
 
     async def _check_move(self) -> StepView:
@@ -172,7 +180,7 @@ class CheckRun:
         self._on_progress(f"drill {drill.name}: {drill.title}")
         async with allow_drills(target):
             outcome = await DrillRun(drill, target, self._on_progress).play()
-            history.save(build_drill_report(outcome))
+            self._save_drill(outcome)
         return steps.judge_kill(outcome)
 
     async def _check_kv_store(self) -> StepView:
