@@ -91,7 +91,8 @@ def test_what_cannot_run_is_skipped_and_says_how_to_enable_it(tmp_path):
         two_keys = home.run(*check(home), INFCTL_API_KEY=KEY_FROM_FILE * 2)
         assert (two_keys.returncode, two_keys.stdout) == (2, "")
         assert "INFCTL_API_KEY" in two_keys.stderr and API_KEY not in two_keys.stderr
-        home.infctl(*check(home))
+        keyless = home.run(*check(home))
+        assert keyless.returncode == 0 and "says little about the model" in keyless.stderr
         assert read_launches(home) == launches
     hints = {name: step["hint"] for name, step in read_steps(home).items() if step["result"] == "skipped"}
     assert all("INFCTL_API_KEY" in hints[name] for name in ("parity", "move", "throughput"))

@@ -23,6 +23,7 @@ from infctl.domain.drill.model import Drill
 from infctl.domain.drill.plan import PlanRefusal
 from infctl.domain.errors import ConfigError, InfctlError, UsageError
 from infctl.view.drill.check_report import PREFIXES, StepView, summarize
+from infctl.view.reports.check_steps import KILL, MOVE, PARITY, THROUGHPUT
 
 HELP = """Check a running model, and write one report to attach to a bug report.
 
@@ -113,6 +114,9 @@ async def _play(run: CheckRun, path: Path) -> int:
             hint = "keep the output above, which has each step's result; free disk space, or pass another -f"
             raise InfctlError(error.message, reason="NotWritten", hint=hint) from None
         io.out(f"{summarize(results)}; the report is {io.printable(str(path))}")
+    if all(run.steps[name].result == "skipped" for name in (PARITY, MOVE, THROUGHPUT, KILL)):
+        io.flush()
+        io.err("warning: parity, move, throughput and kill were all skipped, so this run says little about the model")
     return 1 if "failed" in results else 0
 
 
