@@ -107,12 +107,13 @@ def test_a_frozen_gateway_is_named_after_two_minutes_and_the_run_goes_on(tmp_pat
         (gateway,) = [psutil.Process(record["pid"]) for record in records if record["name"] == "gateway"]
         gateway.suspend()
         try:
-            process = home.run(*check(home))
+            process = home.run(*check(home), "--force")
         finally:
             gateway.resume()
     assert process.returncode == 1 and "gateway/local did not answer a chat within 120 s" in process.stdout
-    results = read_results(home)
-    assert [results[name] for name in ("parity", "throughput", "kv-store")] == ["failed", "failed", "skipped"]
+    hints = {name: step["hint"] for name, step in read_steps(home).items() if step["result"] == "failed"}
+    assert all(hints[name] for name in ("parity", "throughput", "kill"))
+    assert read_results(home)["kv-store"] == "skipped"
 
 
 @pytest.mark.simulated

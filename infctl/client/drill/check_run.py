@@ -203,7 +203,7 @@ async def _run_step(name: str, runner: Callable[[], Awaitable[StepView]]) -> Ste
     except InfctlError as error:
         if isinstance(error, Conflict) and not isinstance(error, GatewayFailed):
             return steps.skip(name, error.message, error.hint)
-        return StepView(name=name, result="failed", message=error.message, hint=error.hint or None)
+        return StepView(name=name, result="failed", message=error.message, hint=error.hint or "infctl doctor")
     except Exception as error:  # a bug that new hardware brings out belongs in the report
         place = traceback.extract_tb(error.__traceback__)[-1]
         message = f"internal error: {type(error).__name__} in {Path(place.filename).name}, line {place.lineno}"
