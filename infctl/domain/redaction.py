@@ -21,7 +21,8 @@ _VARIABLE = (
     r"(?:_[A-Z0-9_]{1,64})?"
 )
 _FIELD = (
-    r"[\w-]{0,64}?(?:(?:api|admin|private|access)[_-]?key|secret(?:[_-]?key)?|password|passwd|passphrase|credentials?"
+    r"[\w-]{0,64}?(?:(?:api|admin|private|access|account|watermark)[_-]?key|secret(?:[_-]?key)?|password|passwd"
+    r"|passphrase|credentials?|extra[_-]config"
     r"|(?:access|auth|hf|hub|id|refresh|bearer|session|read|api|github|secret)[_-]?token)"
 )
 _JOIN_TOKEN = r"infctl-(?:worker|control|viewer|operator|admin)-[A-Za-z0-9_-]{80,}"
@@ -43,12 +44,13 @@ _PATTERNS = (
     # api_key='x', "password": "x"; None is no secret
     _pattern_after(rf"\b{_FIELD}[\"']?\s{{0,4}}[=:]\s{{0,4}}", rf"(?!None\b|null\b){_VALUE}"),
     _pattern_after(r"://", r"[^\s/@:]{1,256}:[^\s/@]{1,256}(?=@)"),
+    _pattern_after(r"://[^\s?\"']{1,512}\?", r"[^\s\"']+"),  # a query may be a signature
     _pattern_after("", rf"\b(?:{_SHAPES}|{_JOIN_TOKEN})\b", re.RegexFlag(0)),
     _pattern_after("", r"\beyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]{8,}", re.RegexFlag(0)),
 )
 _PEM = re.compile(r"-----BEGIN [A-Z ]{0,40}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}PRIVATE KEY-----|\Z)", re.DOTALL)
 _MAY_HOLD_SECRET = re.compile(r"key|token|secret|pass|credential|bearer|basic|authorization|://|sk-|hf_|gh[pousr]_|akia|eyj|"
-                       r"k[0-9a-f]{48}|infctl-[a-z]+-", re.I)  # fmt: skip
+                       r"extra[_-]config|k[0-9a-f]{48}|infctl-[a-z]+-", re.I)  # fmt: skip
 _MAIL = re.compile(r"(?<![\w.+-])[\w.+-]{1,64}@[\w-]{1,63}(?:\.[\w-]{1,63}){1,8}")
 _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w]|\.\d)")
 _IPV6 = re.compile(r"(?<![\w:.])(?:[0-9A-Fa-f]{0,4}:){2,7}[0-9A-Fa-f]{0,4}(?![\w:])")

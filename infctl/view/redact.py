@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from infctl.domain.engine.public_info import may_hold_secret
+
 REDACTED = "(left out)"
 _SECRET_WORDS = frozenset(
     (
@@ -28,6 +30,7 @@ _SECRET_WORDS = frozenset(
 _SECRET_KEY_KINDS = frozenset(("admin", "api", "private", "access", "encryption", "signing"))
 _WORDS = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z0-9]+")
 _URL_CREDENTIALS = re.compile(r"(?<=://)[^/@\s]+@")
+_URL_QUERY = re.compile(r"(://[^\s?]{1,512}\?)\S+")  # it may be a signature
 _FLAG = re.compile(r"(--?[\w-]+)(=(.*))?", re.DOTALL)
 
 
@@ -47,7 +50,9 @@ def redacted(value: Any) -> Any:
         return {name: _redact_field(name, inner) for name, inner in value.items()}
     if isinstance(value, list):
         return _redact_arguments(value)
-    return _URL_CREDENTIALS.sub(f"{REDACTED}@", value) if isinstance(value, str) else value
+    if not isinstance(value, str):
+        return value
+    return _URL_QUERY.sub(rf"\1{REDACTED}", _URL_CREDENTIALS.sub(f"{REDACTED}@", value))
 
 
 def _redact_field(name: str, value: Any) -> Any:
@@ -64,11 +69,12 @@ def _redact_arguments(values: list[Any]) -> list[Any]:
     next_is_secret = False
     for value in values:
         flag = _FLAG.fullmatch(value) if isinstance(value, str) else None
+        is_secret_flag = flag is not None and (is_secret(flag[1]) or may_hold_secret(flag[1]))
         if next_is_secret and flag is None:
             arguments.append(REDACTED)
-        elif flag and flag[2] and is_secret(flag[1]):
+        elif flag and flag[2] and is_secret_flag:
             arguments.append(f"{flag[1]}={REDACTED}")
         else:
             arguments.append(redacted(value))
-        next_is_secret = flag is not None and not flag[2] and is_secret(flag[1])
+        next_is_secret = flag is not None and not flag[2] and is_secret_flag
     return arguments

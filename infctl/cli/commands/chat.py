@@ -49,7 +49,7 @@ def chat(
         with contextlib.suppress(ImportError):
             import readline  # noqa: F401  gives input() line editing
         io.err(f"chatting with {io.printable(model)}; Ctrl-D ends the chat")
-    with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4, tls=tls) as client:
+    with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", "").strip(), retries=4, tls=tls) as client:
         while (line := _read_line(interactive)) is not None:
             if not line.strip():
                 continue

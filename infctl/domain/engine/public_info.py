@@ -42,6 +42,12 @@ def make_public(value: Any, name: str = "") -> Any:
     return remove_secrets(value)
 
 
+def may_hold_secret(flag: str) -> bool:
+    """Check whether clients may not see the value of this flag of SGLang, other than for an address."""
+    is_secret, _ = _classify(flag.lstrip("-"))
+    return is_secret or flag.endswith("-config")
+
+
 @lru_cache(4096)  # every rank repeats the same several hundred names
 def _classify(name: str) -> tuple[bool, bool]:
     name = name.lower().replace("-", "_")

@@ -13,8 +13,7 @@ from typing import Any, Literal, TypeAlias, get_args
 import msgspec
 
 from infctl import __version__
-from infctl.domain.engine.public_info import make_public
-from infctl.domain.redaction import REDACTED, Redactor
+from infctl.domain.redaction import Redactor
 from infctl.store.gateway_workers import merge_workers
 from infctl.view.documents.build import as_document
 from infctl.view.models.base import View
@@ -180,22 +179,7 @@ def build_document(
 
 def _redact_texts(value: Any, redactor: Redactor) -> Any:
     if isinstance(value, dict):
-        return {
-            name: _redact_texts(_redact_flags(inner) if name == "engineArgs" else inner, redactor)
-            for name, inner in value.items()
-        }
+        return {name: _redact_texts(inner, redactor) for name, inner in value.items()}
     if isinstance(value, list | tuple):
         return [_redact_texts(inner, redactor) for inner in value]
-    return make_public(redactor.engine_log(value)) if isinstance(value, str) else value
-
-
-def _redact_flags(arguments: Iterable[str]) -> list[str]:
-    """Hide the values that a gateway's `/server_info` hides, such as JSON with a storage account's key."""
-    field = ""
-    shown = []
-    for argument in arguments:
-        flag, equals, value = argument.partition("=") if argument.startswith("--") else ("", "", argument)
-        field = flag.removeprefix("--").replace("-", "_") or field
-        public = make_public(value, field)
-        shown.append(flag + equals + (REDACTED if public is None else public))
-    return shown
+    return redactor.engine_log(value) if isinstance(value, str) else value

@@ -21,6 +21,11 @@ def test_names_that_do_not(name: str) -> None:
     assert not is_secret(name)
 
 
+def test_json_flags_and_signed_urls_are_hidden() -> None:
+    arguments = ["--model-loader-extra-config", '{"token": "s1"}', "--lora-paths", "a=https://host/a?sig=s2"]
+    assert redacted(arguments) == [arguments[0], REDACTED, arguments[2], f"a=https://host/a?{REDACTED}"]
+
+
 def test_a_document_keeps_everything_else() -> None:
     document = {
         "promptTokens": 7,
