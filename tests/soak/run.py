@@ -169,7 +169,7 @@ async def _run_phases(cluster: SoakCluster, report: Report, soak: Soak) -> None:
             runs.append(Client(context, len(runs)).run(full_size_cases, pace.full_size_pause_seconds, stop))
         runs.append(ask_in_turn(cluster, report, pace.wake_up_pause_seconds, stop))
         clients = [tasks.create_task(run) for run in runs]
-        await _inject_faults(soak.injector(context, pace.drain_seconds), report, soak.schedule, soak.kinds)
+        await _inject_faults(soak.injector(context, pace.drain_seconds), report, soak)
         await asyncio.sleep(settings.duration - report.now())
         await check_recovery(cluster, report, capacity)
         if soak.is_exhaustive:
@@ -200,15 +200,16 @@ async def _record_references(context: ClientContext, cases: list[Case], plain_ca
             context.report.add_problem(f"the reference of {name} is empty")
 
 
-async def _inject_faults(injector: Injector, report: Report, schedule: list[Fault], kinds: list[Kind]) -> None:
+async def _inject_faults(injector: Injector, report: Report, soak: Soak) -> None:
     async with asyncio.TaskGroup() as tasks:
-        for fault in schedule:
+        for fault in soak.schedule:
             await asyncio.sleep(fault.start - report.now())
             tasks.create_task(injector.inject(fault))
     # Other faults may have taken away a kind's only target, or made the cluster refuse its drain.
-    for kind in kinds:
+    for kind in soak.kinds:
         for choice in range(3):
             if not report.faults[kind]:
+                await asyncio.sleep(soak.pace.launch_seconds if choice == 2 else 0)  # a target may still be loading
                 await injector.inject(Fault(report.now(), kind, SHORTEST_SECONDS, choice))
         if not report.faults[kind]:
             report.add_problem(f"{kind} never took effect")
