@@ -14,6 +14,7 @@ import psutil
 
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import StoreError
+from infctl_daemon.gateway.scheduler.suspects import BARRED
 from infctl_daemon.proc.state_file import GroupState
 from tests.soak.cluster import SoakCluster
 from tests.soak.pauses import measure_outage, measure_pause
@@ -60,6 +61,7 @@ class Judge:
         self._published = {launch.launch for launch in cluster.list_launches()}  # as last read from etcd
         self._log_offsets = dict.fromkeys(GATEWAYS, 0)
         self._log_lines: dict[str, list[dict[str, Any]]] = defaultdict(list)  # by request
+        self._barred: set[tuple[str, float]] = set()  # each suspect's name, and the start of the shortage
 
     def submit(self, exchange: Exchange) -> None:
         self._pending.append(exchange)
@@ -132,10 +134,21 @@ class Judge:
             return
         outcome = f"{exchange.error}: {exchange.message}"
         if allowance := find_allowance(exchange, self._timeline):
-            report.errors[allowance] += not _is_overload_itself(exchange, self._timeline)
+            is_repeat = self._note_barred(exchange)
+            report.errors[allowance] += not (is_repeat or _is_overload_itself(exchange, self._timeline))
             report.log(f"allowed ({allowance.name}): {self._describe(exchange, outcome)}", is_printed=False)
         else:
             self._add_problem(exchange, outcome)
+
+    def _note_barred(self, exchange: Exchange) -> bool:
+        """Return whether a suspect has met this shortage before. Its retries measure only how long a load takes."""
+        shortages = [span for span in self._timeline.shortages[exchange.pool] if span.overlaps(exchange)]
+        if BARRED not in exchange.message or not shortages:
+            return False
+        key = exchange.name, shortages[-1].start
+        is_repeat = key in self._barred
+        self._barred.add(key)
+        return is_repeat
 
     def _describe(self, exchange: Exchange, outcome: str) -> str:
         span = Span((exchange.earlier or exchange).start, exchange.end)
