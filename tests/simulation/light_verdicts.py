@@ -1,4 +1,4 @@
-"""More scenarios like those of `verdicts.py`, under a load that costs less CPU: rollouts, hosts, GPUs and sleep."""
+"""More scenarios like those of `verdicts.py`, under a load that costs less CPU: rollouts, hosts, GPUs, sleep and pairs."""
 
 from __future__ import annotations
 
@@ -249,8 +249,7 @@ async def _kill_beside_wrong_receipts(seconds: float, fleet: Fleet) -> None:
     fleet.inject(fleet.replicas - 1, "plugin", mode="wrong-receipt")
     await fleet.kill_engine(0)
     await asyncio.sleep(seconds)
-    if fleet.replicas > 1:
-        fleet.inject(fleet.replicas - 1, "clear")
+    fleet.inject(fleet.replicas - 1, "clear")
 
 
 def _use_pairs(fleet: Fleet) -> None:
@@ -354,11 +353,13 @@ _SCENARIOS = {
     "broken-transfers": _make_pairs(240),
     "brief-broken-transfers": _make_pairs(10),
 }
+# With fewer, no node would be left for the controller, or no engine for a replay.
+_MIN_REPLICAS = {"rollout-lost-daemons": 4, "rollout-lost-hosts": 4, "wrong-receipts": 2, "brief-wrong-receipts": 2}
 LIGHT_SCENARIOS = {
     f"{name}-{replicas}": replace(
         scenario, replicas=replicas, agents=replace(scenario.agents, count=AGENTS_PER_REPLICA * replicas)
     )
     for name, scenario in _SCENARIOS.items()
     for replicas in (1, 2, 4)
-    if replicas == 4 or not name.startswith("rollout-lost")  # or no node would be left for the controller
+    if replicas >= _MIN_REPLICAS.get(name, 1)
 }
