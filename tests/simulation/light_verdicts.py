@@ -1,4 +1,4 @@
-"""More scenarios like those of `verdicts.py`, under a load that costs less CPU: rollouts, hosts, GPUs, sleep and pairs."""
+"""More scenarios like those of `verdicts.py`, under a load that costs less CPU."""
 
 from __future__ import annotations
 
