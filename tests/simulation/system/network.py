@@ -147,6 +147,7 @@ class Socket(socket.socket):
 
     def detach(self):
         _open_fds.discard(self.fileno())
+        kernel.current.process.resources.pop(self, None)
         return files.own(super().detach())
 
     @property
@@ -244,7 +245,12 @@ class Epoll:
         self._events: dict[int, int] = {}
         self._descriptors = [(self._epoll.fileno(), select.EPOLLIN)]
         self.fileno = self._epoll.fileno
-        self.close = kernel.current.process.resources[self] = self._epoll.close
+        self._resources = kernel.current.process.resources
+        self._resources[self] = self.close
+
+    def close(self) -> None:
+        self._resources.pop(self, None)
+        self._epoll.close()
 
     def register(self, fd: int, events: int) -> None:
         self._epoll.register(fd, events)
