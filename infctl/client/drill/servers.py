@@ -19,7 +19,7 @@ from infctl.store.codec import decode
 from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl.store.records.gateways import GatewayRecord
 
-CONNECT_SECONDS = 5.0
+CONNECT_SECONDS = 5.0  # allows for two lost packets, before the next gateway is tried
 FIRST_CHAT_SECONDS = 120.0  # a busy pool may queue it; later chats end with the caller's own limit
 ONE_TOKEN = {**CHATS[0].body, "max_tokens": 1}
 
