@@ -52,8 +52,9 @@ def _remember_endpoints(snapshot: Snapshot, status: PoolStatus, before: PoolStat
 
 def describe_changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventRecord]:
     subject = f"pool/{status.pool}"
-    if before is None or _rollout_of(before) != _rollout_of(status):
-        yield build_event(f"rollout.{status.state}", subject, status.message, template_hash=status.target)
+    state, target = _rollout_of(status)
+    if before is None or _rollout_of(before) != (state, target):
+        yield build_event(f"rollout.{state}", subject, status.message, template_hash=target)
     if before is not None and before.sleep.state != status.sleep.state:
         yield build_event(f"pool.{status.sleep.state}", subject, status.sleep.message)
     reported_groups = {failure.group for failure in before.host_failures} if before else set()

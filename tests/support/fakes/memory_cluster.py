@@ -91,6 +91,7 @@ class MemoryCluster:
         self.tasks: dict[str, asyncio.Task[None]] = {}
         self.leases: dict[str, int] = {}
         self.starts = True  # whether new groups become ready
+        self.loading: set[str] = set()  # groups that do not become ready yet
         self.check: Callable[[], None] = lambda: None  # called after each of the daemons' steps
 
     def all(self, kind: type[R], prefix: str, suffix: str = "") -> dict[str, R]:
@@ -191,7 +192,8 @@ class MemoryCluster:
         endpoints = self.all(EndpointRecord, K.endpoints)
         holds = self.all(Hold, K.groups, "/hold")
         for name, spec in self.groups.items():
-            if name in endpoints or name in holds or not self.starts or not await self._lives(spec.node):
+            may_start = self.starts and name not in self.loading
+            if name in endpoints or name in holds or not may_start or not await self._lives(spec.node):
                 continue
             number = self.all(Generation, K.groups, "/generation").get(name, Generation(generation=0, launch=""))
             generation = number.generation + 1

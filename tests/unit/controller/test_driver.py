@@ -37,6 +37,21 @@ async def test_a_settled_pool_causes_no_writes(monkeypatch: pytest.MonkeyPatch) 
         assert cluster.events()["rollout.complete"] == 1
 
 
+async def test_first_rollout_completes_when_replicas_load_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with memory_cluster(monkeypatch, 2) as cluster:
+        cluster.starts = False
+        await cluster.apply(2)
+        await cluster.until(lambda: len(cluster.groups) == 2, "both groups exist")
+        cluster.loading = {min(cluster.groups)}
+        cluster.starts = True
+        await cluster.until(lambda: cluster.ready, "one group is ready")
+        await cluster.plans("n1")
+        cluster.loading = set()
+        await scale_and_settle(cluster, 2)
+        events = cluster.events()
+        assert (events["rollout.progressing"], events["rollout.complete"]) == (1, 1)
+
+
 async def test_scale_up_is_no_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 2) as cluster:
         await scale_and_settle(cluster, 1)
