@@ -7,6 +7,7 @@ displayed unchanged; overload is never a fault. Callers only collect evidence; `
 from __future__ import annotations
 
 import re
+import signal
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
@@ -298,6 +299,11 @@ def precedence(exit_code: int | None, output: str) -> Precedence:
     if not has_own_exception and not cleanup and exit_code is not None and exit_code < 0 and exit_code != _SIGABRT:
         return Precedence.KILLED if exit_code in _OUTSIDE_SIGNALS else Precedence.SIGNALLED
     return Precedence.FOLLOWED if lost_peer else Precedence.FAILED
+
+
+def precedence_of_unseen_exit(output: str) -> Precedence:
+    """Rate an exit whose status is lost. An engine logs its crash, but cannot log that it is killed."""
+    return precedence(-signal.SIGKILL, output)
 
 
 def was_killed(reason: str, exit_precedence: int) -> bool:

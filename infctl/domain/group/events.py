@@ -47,6 +47,7 @@ class LaunchFound:
     reason: str = Cause.DAEMON_RESTARTED
     evidence: str = "left over from a previous run of the daemon"
     has_served: bool = False
+    was_killed: bool = False  # from outside
 
 
 @dataclass(frozen=True, slots=True)

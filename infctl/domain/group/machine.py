@@ -239,7 +239,7 @@ def _on_launch_found(group: Group, event: ev.LaunchFound, now: float) -> Step:
         has_served=event.has_served,
         ready_at=None,
     )
-    ending = _mark_ending(found, now, event.reason, event.evidence)
+    ending = _mark_ending(found, now, event.reason, event.evidence, was_killed=event.was_killed)
     return ending, (
         ev.KillLaunch(event.launch, event.reason),
         ev.WriteFault(event.launch, event.reason, event.evidence),

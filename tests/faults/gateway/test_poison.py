@@ -223,3 +223,20 @@ async def test_request_that_hangs_engines_is_refused_the_second_time(tmp_path):
             await wait_for_crashes(cluster, hangs)
             await cluster.healthy("a")
         assert "is refused until" in (await watch(cluster.url, request)).error["message"]
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSEGV])
+async def test_only_a_crash_is_blamed_on_a_request_while_the_daemon_was_down(tmp_path, number):
+    async with running(tmp_path, ("a", "b"), tp=1, sim=(*SIM, "--sim-prefill-rate=10")) as cluster:
+        rank = await cluster.rank("a", 0)
+        starting = asyncio.create_task(watch(cluster.url, body(prompt=[5] * 50), group="a", timeout=200))
+        await asyncio.sleep(1)
+        cluster.processes["noded"].kill()
+        rank.send_signal(number)
+        await asyncio.sleep(1)
+        cluster.start_daemon()
+        await starting
+        (fault,) = await cluster.faults()
+        assert "while the daemon was down" in fault.evidence
+        assert ("stream.suspected" in cluster.log("gateway")) == (number == signal.SIGSEGV)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from infctl.domain.causes import Cause
+from infctl.domain.causes import Cause, Precedence, precedence_of_unseen_exit, was_killed
 from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
@@ -18,7 +18,7 @@ from infctl_daemon.node.groups.base_executor import STUCK, BaseExecutor, classif
 from infctl_daemon.node.launch import download, exit_record, gate, hosts, kv_store, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
-from infctl_daemon.node.launch.exits import exit_of
+from infctl_daemon.node.launch.exits import exit_of, output_tail
 from infctl_daemon.node.launch.first_use import FirstUse
 from infctl_daemon.node.launch.health import HealthWatch
 from infctl_daemon.node.launch.load_deadline import extend_on_progress
@@ -27,6 +27,8 @@ from infctl_daemon.node.launch.registrar import Registrar, fault_fields
 from infctl_daemon.node.launch.standby import Standby
 from infctl_daemon.node.launch.state import Launch, digest
 from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
+from infctl_daemon.proc.exit_records import log_path
+from infctl_daemon.proc.state_file import GroupState
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
 from infctl_daemon.runtime.local_errors import is_local_error
@@ -197,7 +199,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         try:
             launch = await adopt(self._context, self._group, self._on_exit)
         except AdoptionFailed as failure:
-            return ev.LaunchFound(state.launch, state.generation, failure.reason, failure.evidence, bool(state.served))
+            return self._report_lost_launch(state, failure)
         if launch is None:
             return None
         self.launch = launch
@@ -206,6 +208,16 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         if launch.checked:
             self._watch_health(launch)
         return ev.LaunchAdopted(launch.name, launch.generation, launch.checked, launch.lease, digest(launch.spec))
+
+    def _report_lost_launch(self, state: GroupState, failure: AdoptionFailed) -> ev.LaunchFound:
+        """Prepare the notice of a launch that cannot be adopted. Its log tells a kill from a crash."""
+        reason = failure.reason
+        precedence = Precedence.UNKNOWN
+        if reason == Cause.CRASH:
+            precedence = precedence_of_unseen_exit(output_tail(log_path(self._context.state_dir, state.launch)))
+        self._registrar.notices.make(state.launch, 0, reason, failure.evidence, precedence=precedence)
+        is_kill = was_killed(reason, precedence)
+        return ev.LaunchFound(state.launch, state.generation, reason, failure.evidence, bool(state.served), is_kill)
 
     def _on_exit(self, launch: Launch, process: WatchedProcess) -> None:
         """Handle the exit of one process."""
