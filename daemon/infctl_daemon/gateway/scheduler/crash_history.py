@@ -102,7 +102,7 @@ class CrashHistory:
 
     def excuse(self, overloads: Sequence[str]) -> None:
         """Drop what is held against requests for the crashes of these launches, which the load has caused."""
-        self._overloads.extend(set(overloads).difference(self._overloads))
+        self._overloads.extend([launch for launch in overloads if launch not in self._overloads])
         for record in list(self.verdicts.records.values()):
             if record.launches and record.launches[-1] in overloads:
                 self.verdicts.delete(record.digest)
