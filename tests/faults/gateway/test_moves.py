@@ -144,9 +144,9 @@ async def test_survivors_keep_serving_and_compute_a_shared_prefix_once(tmp_path,
                 return len(status["routable"]) == status["gateways"] == 2
 
             await until(knows_cluster, 60, "the second gateway is ready")
-        prefix = new_prompt()
+        prefixes = {url: new_prompt() for url in urls}  # gateways do not know each other's contexts
         await moves.inject("a", "slow", factor=0.2)
-        starts = (moves.start("a", prefix + new_prompt(), url=urls[number % gateways]) for number in range(4))
+        starts = (moves.start("a", prefixes[url] + new_prompt(), url=url) for url in urls * (4 // gateways))
         streams = await asyncio.gather(*starts)
         bystander = await moves.start("b", new_prompt(8))
         before = await moves.prefilled("b")
@@ -165,7 +165,8 @@ async def test_survivors_keep_serving_and_compute_a_shared_prefix_once(tmp_path,
         assert any(map(count_moves, streams)), "the first stream does not wait for the last"
         await until(lambda: all(map(count_moves, streams)), 60, "all streams have resumed")
         assert (await long).done
-        assert await moves.prefilled("b") - before < 6.5 * PROMPT + sum(len(seen.ids) for seen in streams)
+        needed = (len(prefixes) + len(streams) + 1) * PROMPT + sum(len(seen.ids) for seen in streams)
+        assert await moves.prefilled("b") - before < needed + 0.5 * PROMPT
         await moves.check_answers("b", *streams)
 
 
