@@ -456,7 +456,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal
     kv_identity: str = ""  # launches with the same one share blocks in the pool's KV store; "": it uses none
     kv_in_memory: bool = False  # that store is in its host's memory, so other hosts cannot read it
-    cuts_slices: bool = False  # its plugin ends a slice where the caches end; checked only where gateways need that
+    cuts_slices: bool = False  # its plugin ends a slice where the caches end
     has_recurrent_state: bool = False  # it can continue a prefix only where it has kept the state
     silent_steps: int = 0  # decode steps between two frames of a stream, because of `--stream-interval`
     prefix_cache: bool = True  # False: the engine says that it keeps no prefix

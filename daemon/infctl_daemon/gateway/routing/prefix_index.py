@@ -73,6 +73,7 @@ class Replica:
     costs: PoolCosts = field(default_factory=PoolCosts)
     missed_slices: int = 0  # in a row, that did not find the slice before them
     missed_at: float = 0.0
+    polled_at: float = 0.0
     _prefilled_tokens: int = 0  # of our requests, since the counters were `_sampled_counters`
     _prefilled_depths: float = 0.0
     _sampled_counters: tuple[float, float] | None = None
@@ -81,7 +82,6 @@ class Replica:
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
     _other_requests: int = 0  # at the last poll: other gateways' requests
     _used_tokens: int = 0  # at the last poll: the KV memory of all its requests
-    _polled_at: float = 0.0
 
     @property
     def waiting(self) -> int:
@@ -160,13 +160,13 @@ class Replica:
 
     def count_requests(self, now: float) -> int:
         """Estimate all its running and waiting requests."""
-        if now - self._polled_at > LOAD_TTL_SECONDS:
+        if now - self.polled_at > LOAD_TTL_SECONDS:
             return self.running
         return self.running + self._other_requests
 
     def has_memory_for(self, tokens: int, now: float) -> bool:
         """Check its free KV memory, if that is known."""
-        is_known = self.kv_tokens and now - self._polled_at <= LOAD_TTL_SECONDS
+        is_known = self.kv_tokens and now - self.polled_at <= LOAD_TTL_SECONDS
         return not is_known or self._used_tokens + tokens <= self.kv_tokens
 
     def is_backlogged(self, gateways: int) -> bool:
@@ -197,7 +197,7 @@ class Replica:
         if self.rate:
             self.pool_rates[self.endpoint.pool] = self.rate
         self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
-        self._polled_at = now
+        self.polled_at = now
         self._used_tokens = load.num_used_tokens
         # SGLang estimates its queue from its recent hit rate, so it may count our cached tokens too.
         own_tokens = self.pending + sum(prefill.cached for prefill in self._prefills)

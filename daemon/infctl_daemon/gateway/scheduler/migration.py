@@ -183,7 +183,8 @@ class Migrator:
 
     def _find_room(self) -> None:
         """Give some of the streams that wait for a full target one that has room."""
-        waiting = [preparation for preparation in self.queue.preparations.values() if preparation.full_since]
+        now = self.queue.context.now()
+        waiting = [preparation for preparation in self.queue.preparations.values() if preparation.is_worth_leaving(now)]
         for preparation in random.sample(waiting, min(len(waiting), MAX_SEARCHES)):
             stream = preparation.stream
             move = preparation.move

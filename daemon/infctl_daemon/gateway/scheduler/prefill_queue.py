@@ -117,10 +117,12 @@ class PrefillQueue(StreamObserver):
         replica = self.table.prefixes[worker.launch][choice.replica or 0]
         blocks, space = prompt.hold_on(replica)
         caching = choose_caching(self.table, stream, route, is_copy=move.switch is None)
-        is_cut = caching is Caching.SLICES and record.cuts_slices and has_only_ids(stream)
+        can_be_cut = caching is Caching.SLICES and record.cuts_slices and has_only_ids(stream)
+        is_cut = can_be_cut and bool(record.kv_identity or record.has_recurrent_state)
         preparation = Preparation(
             stream=stream, move=move, route=route, choice=choice, replica=replica, blocks=blocks, space=space,
-            caching=caching, on_close=self._remove, is_cut=is_cut, has_recurrent_state=record.has_recurrent_state,
+            caching=caching, on_close=self._remove, can_be_cut=can_be_cut, is_cut=is_cut,
+            has_recurrent_state=record.has_recurrent_state,
         )  # fmt: skip
         if replica not in self._targets:
             self._targets[replica] = _Target(worker.launch, replica, self.context.now())
@@ -325,7 +327,7 @@ class PrefillQueue(StreamObserver):
         """Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there."""
         if preparation.move.source is Source.NONE:
             return True  # it is one of those, and would lose its place to later ones
-        if not preparation.replica.has_memory_for(preparation.uncached + preparation.computed, self.context.now()):
+        if not preparation.replica.has_memory_for(preparation.needed_memory, self.context.now()):
             return False
         if preparation.move.source is Source.LOST:
             return True  # the slot queue has given it a slot
@@ -449,9 +451,12 @@ class PrefillQueue(StreamObserver):
 
 
 def _add_sample(target: _Target, tokens: int, depth: float, seconds: float) -> None:
-    """Leave out a round that has waited long. It would shorten the next slice, which would look slower still."""
+    """A round that has waited long counts with the engine's own rate.
+
+    Its duration would shorten the next slice, which would look slower still. Without it, a wrong curve would stay.
+    """
     if target.replica.rate and seconds > MAX_ROUND_OVERHEAD * tokens / target.replica.rate:
-        return
+        seconds = tokens / target.replica.rate
     curve = target.replica.costs.curve
     curve.add(tokens, depth, seconds)
     target.slowdown = max(1.0, seconds / tokens / curve.seconds_per_token(depth)) if curve.slope else 1.0

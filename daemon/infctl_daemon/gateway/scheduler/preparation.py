@@ -48,6 +48,7 @@ class Preparation:
 
     `backlog` is its share of that replica's backlog, and `uncached` what that was computed from. If it `is_cut`, each
     slice has the whole context, and the engine ends it soon after what it has found in its caches and the KV store.
+    One that `can_be_cut` becomes so once the target has turned out to have more of it than we knew.
     """
 
     stream: Stream
@@ -59,6 +60,7 @@ class Preparation:
     space: int
     caching: Caching
     on_close: Callable[[Preparation], None]
+    can_be_cut: bool = False
     is_cut: bool = False
     has_recurrent_state: bool = False
     backlog: int = 0
@@ -67,6 +69,7 @@ class Preparation:
     has_waited: bool = False
     computed: int = 0  # by its own slices; the target may evict these tokens, so it does not report them as used
     full_since: float | None = None  # while it waits for a slot or KV memory
+    _sliced_at: float = field(default=0.0, init=False)  # when its last slice ended
     _catch_ups: int = field(default=0, init=False)
     _cache_misses: int = field(default=0, init=False)
 
@@ -85,6 +88,12 @@ class Preparation:
         if self.caching is Caching.NONE:
             return 0
         return max(self.confirmed, self.replica.cache.match(self.blocks, self.space) * BLOCK)
+
+    @property
+    def needed_memory(self) -> int:
+        """The KV tokens that it needs beyond those that the target has reported as used."""
+        may_include_own_slice = self.replica.polled_at <= self._sliced_at
+        return self.uncached if may_include_own_slice else self.uncached + self.computed
 
     @property
     def has_woken(self) -> bool:
@@ -132,6 +141,12 @@ class Preparation:
         tokens_left = stream.job.sampling.max_new - stream.state.committed  # `state` also updates `last_token_at`
         return tokens_left * decode_seconds / (stream.attempt.received - 1) + now - stream.last_token_at
 
+    def is_worth_leaving(self, now: float) -> bool:
+        """Leaving a full target wastes its slices. To wait as long as they took at most doubles that loss."""
+        if self.full_since is None:
+            return False
+        return now - self.full_since >= self.computed / self.replica.expected_rate
+
     def record_slice(self, end: int, found_cached: int, loaded: int, now: float, *, was_whole: bool) -> None:
         """Record that the target has the first `end` tokens. It `found_cached` so many, of which it `loaded` some."""
         has_missed = found_cached < self.confirmed / 2
@@ -139,6 +154,9 @@ class Preparation:
             self.replica.note_slice(now, has_missed=has_missed)
         self._cache_misses = self._cache_misses + 1 if has_missed else 0
         self._catch_ups += was_whole
+        self._sliced_at = now
+        if self.can_be_cut and found_cached > self.cached + BLOCK:
+            self.is_cut = True
         self.confirmed = end
         self.computed = min(end, self.computed + loaded + end - found_cached)
         if self._cache_misses >= MAX_CACHE_MISSES:

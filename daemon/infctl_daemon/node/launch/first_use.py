@@ -193,9 +193,8 @@ class FirstUse:
 
 
 async def _check_slices(launch: Launch, seconds: float) -> None:
-    """Without a KV store or recurrent state, gateways know well enough what the engine has cached."""
     assert launch.engine is not None
-    if (launch.kv_identity or launch.has_recurrent_state) and not launch.has_older_host and seconds >= 1:
+    if not launch.has_older_host and seconds >= 1:
         with contextlib.suppress(NotReady):
             launch.cuts_slices = await launch.engine.has_hooks(slices.NAME, min(seconds, capabilities.DEADLINE))
 
