@@ -212,6 +212,7 @@ _ARGUMENT_ERRORS = {
 # what SGLang's main process prints before it kills its children and itself
 _CHILD_FAILED = re.compile(r"sigquit received|received sigquit|died during initialization|warmup error", re.IGNORECASE)
 _EXCEPTION = "hit an exception"  # after this, too, SGLang may kill its own processes
+_FATAL_SIGNAL = "Fatal Python error"  # by faulthandler
 _TERMINATED = "SIGTERM received."  # SGLang then finishes its requests, and exits with code 0
 _CHILD_EXIT = re.compile(r"Subprocess .* crashed with exit code (-?\d+)")  # by SGLang's watchdog
 _OUTSIDE_SIGNALS = (-1, -2, -9, -15)  # HUP, INT, KILL and TERM; no fault of a process raises them
@@ -301,9 +302,9 @@ def precedence(exit_code: int | None, output: str) -> Precedence:
     return Precedence.FOLLOWED if lost_peer else Precedence.FAILED
 
 
-def precedence_of_unseen_exit(output: str) -> Precedence:
-    """Rate an exit whose status is lost. An engine logs its crash, but cannot log that it is killed."""
-    return precedence(-signal.SIGKILL, output)
+def guess_exit_code(output: str) -> int:
+    """Stand in for a status that is lost. An engine logs its crash, but cannot log that it is killed."""
+    return -signal.SIGSEGV if _FATAL_SIGNAL in output else -signal.SIGKILL
 
 
 def was_killed(reason: str, exit_precedence: int) -> bool:
@@ -334,7 +335,8 @@ def classify(evidence: Evidence) -> Cause:
         if evidence.oom_kills > 0 and (evidence.exit_code is None or evidence.exit_code in _SIGKILL):
             return Cause.OUT_OF_MEMORY
         output = evidence.output.lower()
-        if any(phrase in output for phrase in _DEVICE_FULL):
+        is_kill = precedence(evidence.exit_code, evidence.output) is Precedence.KILLED  # it survived what it logged
+        if not is_kill and any(phrase in output for phrase in _DEVICE_FULL):
             return Cause.DEVICE_OUT_OF_MEMORY
         return Cause.ARGUMENTS_REFUSED if evidence.starting and argument_error(evidence) else Cause.CRASH
     return Cause.OTHER

@@ -17,9 +17,11 @@ from infctl.domain.causes import (
     classify,
     explains,
     find_exception,
+    guess_exit_code,
     parse_cause,
     precedence,
     traits,
+    was_killed,
 )
 
 
@@ -43,9 +45,10 @@ def test_every_cause_has_its_traits() -> None:
         (Evidence(exited=True, exit_code=137, oom_kills=2), Cause.OUT_OF_MEMORY),
         (Evidence(exited=True, exit_code=1, oom_kills=1), Cause.CRASH),
         (
-            Evidence(exited=True, exit_code=-9, output="torch.OutOfMemoryError: CUDA out of memory. Tried"),
+            Evidence(exited=True, exit_code=-9, output="Scheduler hit an exception: CUDA out of memory. Tried"),
             Cause.DEVICE_OUT_OF_MEMORY,
         ),
+        (Evidence(exited=True, exit_code=-9, output="skipping an image: CUDA out of memory"), Cause.CRASH),
         (Evidence(exited=True, exit_code=-9, xid=79), Cause.XID),
         (Evidence(start_failed=True), Cause.SPAWN_FAILED),
         (Evidence(start_failed=True, start_reason="PortTaken"), Cause.PORT_TAKEN),
@@ -172,3 +175,17 @@ def test_only_a_signal_from_outside_is_a_kill(code, output, expected):
 def test_the_first_exception_is_named():
     assert find_exception("loading\n" + CHECK + CLEANUP + DEEPER).startswith("AssertionError: chunked_prefill_size")
     assert find_exception(ARGUMENTS) == ""
+
+
+@pytest.mark.parametrize(
+    ("output", "cause", "is_kill"),
+    [
+        ("Decode batch", Cause.CRASH, True),
+        ("Fatal Python error: Segmentation fault", Cause.CRASH, False),
+        ("Scheduler hit an exception: CUDA out of memory", Cause.DEVICE_OUT_OF_MEMORY, False),
+    ],
+)
+def test_the_log_explains_an_exit_without_a_status(output: str, cause: Cause, is_kill: bool) -> None:
+    code = guess_exit_code(output)
+    assert classify(Evidence(exited=True, exit_code=code, output=output)) is cause
+    assert was_killed(cause, precedence(code, output)) == is_kill

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from infctl.domain.causes import Cause, Precedence, precedence_of_unseen_exit, was_killed
+from infctl.domain.causes import Cause, Evidence, Precedence, classify, guess_exit_code, precedence, was_killed
 from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
@@ -212,11 +212,14 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     def _report_lost_launch(self, state: GroupState, failure: AdoptionFailed) -> ev.LaunchFound:
         """Prepare the notice of a launch that cannot be adopted. Its log tells a kill from a crash."""
         reason = failure.reason
-        precedence = Precedence.UNKNOWN
+        exit_precedence = Precedence.UNKNOWN
         if reason == Cause.CRASH:
-            precedence = precedence_of_unseen_exit(output_tail(log_path(self._context.state_dir, state.launch)))
-        self._registrar.notices.make(state.launch, 0, reason, failure.evidence, precedence=precedence)
-        is_kill = was_killed(reason, precedence)
+            output = output_tail(log_path(self._context.state_dir, state.launch))
+            code = guess_exit_code(output)
+            reason = classify(Evidence(exited=True, exit_code=code, output=output))
+            exit_precedence = precedence(code, output)
+        self._registrar.notices.make(state.launch, 0, reason, failure.evidence, precedence=exit_precedence)
+        is_kill = was_killed(reason, exit_precedence)
         return ev.LaunchFound(state.launch, state.generation, reason, failure.evidence, bool(state.served), is_kill)
 
     def _on_exit(self, launch: Launch, process: WatchedProcess) -> None:
