@@ -236,7 +236,7 @@ async def test_only_a_crash_is_blamed_on_a_request_while_the_daemon_was_down(tmp
         rank.send_signal(number)
         await asyncio.sleep(1)
         cluster.start_daemon()
-        await starting
+        assert (await starting).error is None, "the other group is idle"
         (fault,) = await cluster.faults()
         assert "while the daemon was down" in fault.evidence
         assert ("stream.suspected" in cluster.log("gateway")) == (number == signal.SIGSEGV)

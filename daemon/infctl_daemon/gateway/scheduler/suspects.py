@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from weakref import WeakKeyDictionary
@@ -103,8 +104,9 @@ class Suspects(StreamObserver):
         if stream.tokens or suspect.is_one_of_many:  # a retry would lose its output, or the load is a likelier cause
             return True
         ready = {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
-        idle = ready.difference(self.table.cluster_load.load, suspect.launches)
-        return bool(idle)
+        load = Counter(self.table.cluster_load.load)
+        load[stream.state.launch] -= 1  # if the notice was late, it has been sent again already
+        return any(load[launch] <= 0 for launch in ready.difference(suspect.launches))
 
     # routing
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
