@@ -1,10 +1,12 @@
 """A long context that goes in slices takes little longer than its prefill (ADR 27)."""
 
 import asyncio
+import itertools
 import time
 
 import pytest
 
+from infctl_daemon.gateway.scheduler.prefill_queue import MEMORY_WAIT_SECONDS
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.conversations import NO_KV_EVENTS
 from tests.support.clusters.moves import count_moves, moving, new_prompt
@@ -14,6 +16,7 @@ CONTEXT = 60_000
 # The context takes about 3 s to prefill. Each round also waits for a decode step, which is very long here.
 COSTS = ("--sim-prefill-rate=40000", "--sim-prefill-depth-factor=5", "--sim-decode-seconds=0.4")
 COSTS += ("--chunked-prefill-size=8192",)
+STAYS_DOWN = {"firstDelaySeconds": 300, "maxDelaySeconds": 300}
 
 
 async def measure_first_token(url, prompt):
@@ -51,11 +54,30 @@ async def test_a_context_that_is_cached_without_the_gateways_knowledge_is_found_
 
 async def test_a_context_that_fills_most_of_a_target_is_computed_once(tmp_path):
     """The target reports a slice as used memory while it runs."""
-    restart = {"firstDelaySeconds": 300, "maxDelaySeconds": 300}
-    async with moving(tmp_path, *COSTS, "--max-total-tokens=70000", groups="abc", restart=restart) as moves:
+    async with moving(tmp_path, *COSTS, "--max-total-tokens=70000", groups="abc", restart=STAYS_DOWN) as moves:
         seen = await moves.start("a", new_prompt(CONTEXT), tokens=1000)
         await asyncio.gather(*(moves.start(group, new_prompt(8), tokens=1000) for group in "bc"))
         before = await moves.prefilled("b") + await moves.prefilled("c")
         await moves.kill("a")
         await until(lambda: count_moves(seen), 120, "the stream has resumed")
         assert await moves.prefilled("b") + await moves.prefilled("c") - before < 1.1 * CONTEXT
+
+
+async def test_new_requests_do_not_starve_a_replay_of_memory(tmp_path):
+    """Without a limit, they take the memory back after each slice, and evict the earlier ones."""
+    async with moving(tmp_path, "--max-total-tokens=30000", "--sim-decode-seconds=0.1", restart=STAYS_DOWN) as moves:
+
+        async def keep_sending(number):
+            await asyncio.sleep(1.3 * number)
+            while True:
+                await watch(moves.cluster.url, body(new_prompt(2000), 100))
+                await asyncio.sleep(0.1)
+
+        seen = await moves.start("a", new_prompt(22_000), tokens=2000)
+        moves.tasks += [asyncio.create_task(keep_sending(number)) for number in range(5)]
+        await asyncio.sleep(20)
+        before = len(seen.times)
+        await moves.kill("a")
+        await until(lambda: count_moves(seen) and len(seen.times) > before + 5, 200, "the stream has resumed")
+        pause = max(later - earlier for earlier, later in itertools.pairwise(seen.times))
+        assert pause < MEMORY_WAIT_SECONDS + 20, "as a new request, its prompt takes 18 s"

@@ -183,8 +183,7 @@ class Migrator:
 
     def _find_room(self) -> None:
         """Give some of the streams that wait for a full target one that has room."""
-        now = self.queue.context.now()
-        waiting = [preparation for preparation in self.queue.preparations.values() if preparation.is_worth_leaving(now)]
+        waiting = [preparation for preparation in self.queue.preparations.values() if preparation.full_since]
         for preparation in random.sample(waiting, min(len(waiting), MAX_SEARCHES)):
             stream = preparation.stream
             move = preparation.move

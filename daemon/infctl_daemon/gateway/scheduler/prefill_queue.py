@@ -327,6 +327,8 @@ class PrefillQueue(StreamObserver):
         """Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there."""
         if preparation.move.source is Source.NONE:
             return True  # it is one of those, and would lose its place to later ones
+        if preparation.move.source is Source.LOST and preparation.computed:
+            return True  # new requests would take the memory after each slice, and evict what is done
         if not preparation.replica.has_memory_for(preparation.needed_memory, self.context.now()):
             return False
         if preparation.move.source is Source.LOST:

@@ -141,12 +141,6 @@ class Preparation:
         tokens_left = stream.job.sampling.max_new - stream.state.committed  # `state` also updates `last_token_at`
         return tokens_left * decode_seconds / (stream.attempt.received - 1) + now - stream.last_token_at
 
-    def is_worth_leaving(self, now: float) -> bool:
-        """Leaving a full target wastes its slices. To wait as long as they took at most doubles that loss."""
-        if self.full_since is None:
-            return False
-        return now - self.full_since >= self.computed / self.replica.expected_rate
-
     def record_slice(self, end: int, found_cached: int, loaded: int, now: float, *, was_whole: bool) -> None:
         """Record that the target has the first `end` tokens. It `found_cached` so many, of which it `loaded` some."""
         has_missed = found_cached < self.confirmed / 2
