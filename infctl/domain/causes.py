@@ -335,8 +335,9 @@ def classify(evidence: Evidence) -> Cause:
         if evidence.oom_kills > 0 and (evidence.exit_code is None or evidence.exit_code in _SIGKILL):
             return Cause.OUT_OF_MEMORY
         output = evidence.output.lower()
-        is_kill = precedence(evidence.exit_code, evidence.output) is Precedence.KILLED  # it survived what it logged
-        if not is_kill and any(phrase in output for phrase in _DEVICE_FULL):
+        is_kill = precedence(evidence.exit_code, evidence.output) is Precedence.KILLED
+        has_survived_its_errors = is_kill and _EXCEPTION not in output
+        if not has_survived_its_errors and any(phrase in output for phrase in _DEVICE_FULL):
             return Cause.DEVICE_OUT_OF_MEMORY
         return Cause.ARGUMENTS_REFUSED if evidence.starting and argument_error(evidence) else Cause.CRASH
     return Cause.OTHER
