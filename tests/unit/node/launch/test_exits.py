@@ -59,8 +59,8 @@ def test_output_tail_is_bounded(tmp_path: Path) -> None:
     log = tmp_path / "a-1.log"
     log.write_bytes(b"CUDA out of memory, long ago\n" + b"x" * 20_000 + b"\xff the end\n")
     assert output_tail(log).endswith("the end\n") and len(output_tail(log)) <= 16 * 1024
-    assert classify(collect_evidence(-9, log, 0)) is Cause.CRASH
+    assert classify(collect_evidence(1, log, 0)) is Cause.CRASH
     with open(log, "ab") as file:
         file.write(b"torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB\n")
-    assert classify(collect_evidence(-9, log, 0)) is Cause.DEVICE_OUT_OF_MEMORY
+    assert classify(collect_evidence(1, log, 0)) is Cause.DEVICE_OUT_OF_MEMORY
     assert output_tail(tmp_path / "none") == ""
