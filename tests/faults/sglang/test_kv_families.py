@@ -16,6 +16,7 @@ from infctl.domain.routing.checkpoints import MIN_OUTPUT_TOKENS
 from infctl_engine.kv_tier import COUNTS
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
+from tests.support.clusters.conversations import NO_KV_EVENTS
 from tests.support.clusters.kv_store import pool_with_store, prompt_of, to_engine
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.clusters.stream_intents import migrate_stream
@@ -32,7 +33,7 @@ OUTPUT_TOKENS = 2600
 
 
 @contextlib.asynccontextmanager
-async def serve_family(folder, family, pool):
+async def serve_family(folder, family, pool, *flags):
     need_sglang_1()
     model = SGLANG_MODEL
     env = fast_start(architecture=ARCHITECTURES[family]) | {UNPADDED: "1", "SGLANG_MAMBA_CONV_DTYPE": "float32"}
@@ -48,7 +49,7 @@ async def serve_family(folder, family, pool):
     async with running(folder, (), **lenient_timers(folder)) as cluster:
         for core, group in enumerate("ab"):
             own_env = engine.env | env | {"SGLANG_CPU_OMP_THREADS_BIND": str(core)}
-            await cluster.apply_groups([group], sim=(*engine.args, *FLAGS), env=own_env, pool=pool, **spec)
+            await cluster.apply_groups([group], sim=(*engine.args, *FLAGS, *flags), env=own_env, pool=pool, **spec)
         await cluster.ready("a", "b", timeout=900)
         yield cluster
 
@@ -139,3 +140,23 @@ async def test_crash_and_move_find_the_context(tmp_path, family, page_size):
 async def test_move_finds_recurrent_state_without_store(tmp_path):
     async with serve_family(tmp_path, "lfm2", {}) as cluster:
         await check_move(cluster)
+
+
+@pytest.mark.long
+async def test_move_finds_a_context_that_the_gateway_did_not_know(tmp_path):
+    async with serve_family(tmp_path, "llama", {}, *NO_KV_EVENTS) as cluster:
+        prompt = prompt_of("known", 3000)
+        sampling = {"temperature": 0, "max_new_tokens": 1}
+        await to_engine(cluster, "b", "/generate", {"input_ids": prompt, "sampling_params": sampling})
+        (log,) = (cluster.folder / "node/logs").glob("b-*.log")
+        logged = len(log.read_text())
+        request = body(prompt, 400)
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, request, seen, group="a", timeout=600))
+        await until(lambda: seen.ids, 300, "the answer begins")
+        await migrate_stream(cluster.store, cluster.keys, seen.stream, to="b")
+        await stream
+        found = [int(count) for count in re.findall(r"#cached-token: (\d+)", log.read_text()[logged:])]
+        print(f"the slices and the switch found {found} tokens")
+        assert seen.recomputed and sum(0 < count < 0.95 * len(prompt) for count in found) == 1
+        assert (seen.ids, seen.broken) == ((await watch(cluster.url, request, group="a", timeout=600)).ids, [])
