@@ -44,8 +44,9 @@ def make_public(value: Any, name: str = "") -> Any:
 
 def may_hold_secret(flag: str) -> bool:
     """Check whether clients may not see the value of this flag of SGLang, other than for an address."""
-    is_secret, _ = _classify(flag.lstrip("-"))
-    return is_secret or flag.endswith("-config")
+    name = flag.lstrip("-")
+    is_secret, _ = _classify(name)
+    return is_secret or name.endswith("-config")
 
 
 @lru_cache(4096)  # every rank repeats the same several hundred names

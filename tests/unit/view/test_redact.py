@@ -26,6 +26,10 @@ def test_json_flags_and_signed_urls_are_hidden() -> None:
     assert redacted(arguments) == [arguments[0], REDACTED, arguments[2], f"a=https://host/a?{REDACTED}"]
 
 
+def test_the_path_of_a_configuration_file_is_kept() -> None:
+    assert redacted(["--config", "/etc/engine.yaml"]) == ["--config", "/etc/engine.yaml"]
+
+
 def test_a_document_keeps_everything_else() -> None:
     document = {
         "promptTokens": 7,
