@@ -107,6 +107,8 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
             curl = subprocess.run(started.stdout.splitlines()[1], shell=True, env=env, capture_output=True, timeout=60)
             assert json.loads(curl.stdout)["usage"]["completion_tokens"] > 0
             assert "set INFCTL_API_KEY" in home.run("chat", stdin="Hi\n", **trust).stderr
+            two_keys = home.run("chat", stdin="Hi\n", INFCTL_API_KEY=f"{KEY}\n{KEY}", **trust)
+            assert two_keys.returncode == 2 and KEY not in two_keys.stderr
             assert home.infctl("chat", "--max-tokens", "4", stdin="Hi\nAnd?\n", INFCTL_API_KEY=KEY, **trust).strip()
 
             tls = ssl.create_default_context(cafile=trust["SSL_CERT_FILE"])

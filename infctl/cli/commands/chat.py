@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from typing import Annotated, Any
 
@@ -13,6 +12,7 @@ from infctl.cli import io
 from infctl.cli.options import ClusterFlags
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
+from infctl.client.api_key import read_api_key
 from infctl.client.query.chat import find_model
 from infctl.domain.errors import InfctlError
 from infctl.sdk import Client, GatewayError, Unauthorized
@@ -42,6 +42,7 @@ def chat(
         int | None, typer.Option("--max-tokens", metavar="N", min=1, help="Longest answer, in tokens.")
     ] = None,
 ) -> None:
+    api_key = read_api_key()
     model, urls, tls = run_async(find_model(cluster_flags.resolve(), model))
     messages = [{"role": "system", "content": system}] if system else []
     limit = {"max_tokens": max_tokens} if max_tokens else {}
@@ -49,7 +50,7 @@ def chat(
         with contextlib.suppress(ImportError):
             import readline  # noqa: F401  gives input() line editing
         io.err(f"chatting with {io.printable(model)}; Ctrl-D ends the chat")
-    with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", "").strip(), retries=4, tls=tls) as client:
+    with Client(urls, api_key=api_key, retries=4, tls=tls) as client:
         while (line := _read_line(interactive)) is not None:
             if not line.strip():
                 continue

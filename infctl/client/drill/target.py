@@ -7,7 +7,6 @@ inject them, if the policy allows it.
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -16,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from infctl.adapters.etcd import EtcdStore
+from infctl.client.api_key import read_api_key
 from infctl.client.cluster_store import ClusterStore
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.local.cluster import LocalCluster
@@ -23,7 +23,7 @@ from infctl.client.local.dev import dev_cluster
 from infctl.client.local.plan import MODEL, Engine, Layout, read_facts
 from infctl.client.ops.policy import read_policy
 from infctl.client.state.read import read_prefixes
-from infctl.domain.errors import Conflict, NotFound, UsageError
+from infctl.domain.errors import Conflict, NotFound
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
 
@@ -92,9 +92,7 @@ async def open_live_target(
                 f"no pool {name!r}" if name else "name the pool to drill", hint=f"pass --pool with one of: {pool_names}"
             )
         exact = all(endpoint.deterministic for endpoint in snapshot.endpoints.values() if endpoint.pool == name)
-        key = os.environ.get("INFCTL_API_KEY", "").strip()
-        if not (key.isascii() and key.isprintable()):  # the HTTP client's error would quote it
-            raise UsageError("INFCTL_API_KEY has a character that no key has", hint="set it to one key, on one line")
+        key = read_api_key()
         headers = {"authorization": f"Bearer {key}"} if key else {}
         ca = str(cluster_target.tls.ca or "") if cluster_target.tls else ""
         description = f"pool/{name} of {cluster_target.origin}"
