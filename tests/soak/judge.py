@@ -22,7 +22,7 @@ from tests.soak.report import Report
 from tests.soak.schedule import Kind
 from tests.soak.settings import GATEWAYS
 from tests.soak.timeline import Exchange, Span, Timeline
-from tests.soak.verdict import find_allowance
+from tests.soak.verdict import DISCONNECTED, find_allowance
 
 POLL_SECONDS = 0.5  # well below the first restart delay, so that no outage is missed
 EVIDENCE_SECONDS = 3.0  # for the logs to catch up with what a client saw
@@ -170,4 +170,5 @@ def _is_overload_itself(exchange: Exchange, timeline: Timeline) -> bool:
     """Its first requests have crashed the engine that ran them. They are the fault, and no share of the traffic."""
     bursts = timeline.find([Kind.OVERLOAD], exchange, [exchange.pool])
     is_in_burst = any(0 <= exchange.start - burst.start < BURST_SECONDS for burst in bursts)
-    return is_in_burst and "may have crashed" in exchange.message
+    has_lost_gateway = exchange.error == DISCONNECTED  # they wait there together for the engine's load
+    return is_in_burst and ("may have crashed" in exchange.message or has_lost_gateway)
