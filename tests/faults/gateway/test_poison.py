@@ -190,6 +190,25 @@ async def test_innocent_requests_of_a_crash_are_served(tmp_path):
 
 
 @pytest.mark.simulated
+async def test_suspects_of_two_gateways_do_not_start_together(tmp_path):
+    """Both wait for the same load. In one more crash together, both would be refused."""
+
+    async def send(url, request):
+        while (seen := await watch(url, request, timeout=300)).error and "not sent again" in seen.error["message"]:
+            pass
+        return seen.error and seen.error["type"]
+
+    sim = (*SIM, "--sim-prefill-rate=500", "--sim-load-seconds=10")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
+        other_url, _ = await cluster.spawn_gateway("gw2", "gw2")
+        await asyncio.sleep(5)
+        innocent = send(other_url, body(prompt=[20] * 300, tokens=20))
+        guilty = send(cluster.url, body(prompt=[21] * 300 + [POISON]))
+        assert await asyncio.gather(innocent, guilty) == [None, "poison"]
+        assert "stream.suspected" in cluster.log("gw2") and len(await cluster.faults()) == 2
+
+
+@pytest.mark.simulated
 async def test_suspect_that_finishes_leaves_no_record(tmp_path):
     async with running(tmp_path, tp=1, sim=("--sim-prefill-rate", "100")) as cluster:
         stream = asyncio.create_task(watch(cluster.url, body(prompt=[5] * 100, tokens=20), group="a"))

@@ -97,6 +97,13 @@ class CrashHistory:
         refused = sum(other.launches[-1:] == record.launches[-1:] for other in self._list_refused())
         return is_poison(Suspect(marks=record.marks, rivals=record.rivals), refused)
 
+    def count_rivals_ahead(self, stream: Stream) -> int:
+        """Return its place among the suspects of its last crash, in an order that all gateways share."""
+        if (own := self.find(stream)) is None:
+            return 0
+        suspects = (record for record in self.verdicts.records.values() if 0 < record.marks < MARKS_FOR_REFUSAL)
+        return sum(other.launches[-1:] == own.launches[-1:] and other.digest < own.digest for other in suspects)
+
     def has_culprit(self, launch: str) -> bool:
         return any(launch in record.launches and self._stands_out(record) for record in self._list_refused())
 

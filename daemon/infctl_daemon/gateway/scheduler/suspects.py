@@ -24,8 +24,14 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
 MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
+START_SECONDS = MAX_WAIT_SECONDS / 12  # one such prefill
 BARRED = "it may have crashed an engine, so it does not go to the last ready group"
 NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
+
+
+def _log_suspect(stream: Stream, suspect: Suspect) -> None:
+    request_id = request_of(stream.id) or stream.id
+    log.info("stream.suspected", request_id=request_id, marks=suspect.marks, launches=suspect.launches)
 
 
 @dataclass(eq=False)
@@ -50,7 +56,10 @@ class Suspects(StreamObserver):
         suspect = self.evidence.get(stream, UNMARKED)
         if has_just_started(len(stream.tokens)) or self.is_suspected(stream):
             if (record := self.history.find(stream)) is not None:
+                is_new_copy = suspect is UNMARKED and record.marks > 0
                 suspect = Suspect(record.launches, record.marks, suspect.tokens, record.group, record.rivals)
+                if is_new_copy:
+                    _log_suspect(stream, suspect)
             elif suspect.marks:  # a copy has finished, the template has changed, or an operator has cleared it
                 suspect = replace(suspect, marks=0)
         if suspect is not UNMARKED:
@@ -74,10 +83,8 @@ class Suspects(StreamObserver):
                 self._refused.add(stream.job.request.model, self.context.now())
             else:
                 self.evidence[stream] = replace(self.evidence[stream], rivals=rivals)
-            suspect = self.evidence[stream]
-            self.history.remember(stream, suspect)
-            request_id = request_of(stream.id) or stream.id
-            log.info("stream.suspected", request_id=request_id, marks=suspect.marks, launches=suspect.launches)
+            self.history.remember(stream, self.evidence[stream])
+            _log_suspect(stream, self.evidence[stream])
         return likely_causes
 
     def on_hang(self, stream: Stream, launch: str) -> None:
@@ -103,10 +110,12 @@ class Suspects(StreamObserver):
         suspect = self.evidence[stream]
         if stream.tokens or suspect.is_one_of_many:  # a retry would lose its output, or the load is a likelier cause
             return True
-        ready = {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
         load = Counter(self.table.cluster_load.load)
         load[stream.state.launch] -= 1  # if the notice was late, it has been sent again already
-        return any(load[launch] <= 0 for launch in ready.difference(suspect.launches))
+        return any(load[launch] <= 0 for launch in self._list_ready(stream).difference(suspect.launches))
+
+    def _list_ready(self, stream: Stream) -> set[str]:
+        return {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
 
     # routing
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
@@ -143,10 +152,21 @@ class Suspects(StreamObserver):
         if not self.is_suspected(stream):
             return False
         ahead = self._last_sent.get(stream.job.request.model)
-        if ahead is None or ahead is stream or not self._is_starting(ahead):
+        is_behind = ahead is not None and ahead is not stream and self._is_starting(ahead)
+        seconds = MAX_WAIT_SECONDS if is_behind else self._choose_delay(stream)
+        if not seconds:
+            self._waiting_since.pop(stream, None)
             return False
         now = self.context.now()
-        return now - self._waiting_since.setdefault(stream, now) < MAX_WAIT_SECONDS
+        return now - self._waiting_since.setdefault(stream, now) < seconds
+
+    def _choose_delay(self, stream: Stream) -> float:
+        """Other gateways' suspects wait for the same group. Without a delay, all would start when it is ready."""
+        if self.table.cluster_load.peer_load.gateways <= 1 or self.evidence[stream].is_one_of_many:
+            return 0.0
+        if self._list_ready(stream).issubset(self.find_barred_launches(stream)):
+            return 0.0  # it begins when there is one
+        return min(MAX_WAIT_SECONDS, START_SECONDS * self.history.count_rivals_ahead(stream))
 
     def _is_starting(self, stream: Stream) -> bool:
         return self.is_suspected(stream) and (stream.attempt is not None or stream.preparation is not None)
