@@ -29,7 +29,10 @@ class StatusWriter:
         self._schedule(key, value)
 
     def delete(self, key: str, unless: str) -> None:
-        """Schedule a delete in place of any pending write. It is skipped if the key `unless` exists by then."""
+        """Schedule a delete in place of any pending write. It is skipped if the key `unless` exists by then.
+
+        A `key` that ends with a slash stands for all keys below it.
+        """
         self._written.pop(key, None)
         self._schedule(key, Compare.absent(unless))
 
@@ -47,7 +50,7 @@ class StatusWriter:
                 value = self._pending.pop(key)
                 try:
                     if isinstance(value, Compare):
-                        await self._store.txn([value], [Delete(key)])
+                        await self._store.txn([value], [Delete(key, prefix=key.endswith("/"))])
                     else:
                         await self._store.put(key, value)
                 except StoreError:

@@ -89,6 +89,7 @@ class GroupLoop:
         self.executor.on_status_change = self.publish_status
         self._conditions = ConditionTracker()
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
+        self._is_replica = bool((stored.spec or {}).get("template_hash"))  # by its last spec
         self._is_stopped_replica = False
         self._spawned_at: float | None = None  # until the launch is ready
         self._launch_seconds: float | None = None  # while it is ready
@@ -268,6 +269,12 @@ class GroupLoop:
             keys = self._context.keys
             self._context.status.delete(keys.group_status(self.name), unless=keys.group_spec(self.name))
 
+    def _drop_records(self) -> None:
+        """A replica that was removed while its node was away has ended after the controller cleaned up."""
+        keys = self._context.keys
+        self.drop_status()
+        self._context.status.delete(keys.group_launch(self.name, ""), unless=keys.group_spec(self.name))
+
     def publish_status(self) -> None:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
         cluster = self._context.cluster
@@ -293,10 +300,14 @@ class GroupLoop:
             keys = self._context.keys
             self._context.status.delete(keys.group_status(self.name), unless=keys.group_spec(self.name))
             return
+        if spec_entry is not None:
+            self._is_replica = bool(spec_entry[0].template_hash)
+        was_stopped = self._is_stopped_replica
+        self._is_stopped_replica = self._is_replica and state.phase in _NO_LAUNCH and not processes
         if spec_entry is None and self._is_stopped_replica:
-            return  # the status was deleted with the group
-        is_replica = bool(spec_entry and spec_entry[0].template_hash)
-        self._is_stopped_replica = is_replica and state.phase in _NO_LAUNCH and not processes
+            if not was_stopped:
+                self._drop_records()
+            return
         running_hash = ""
         if launch and state.phase not in _NO_LAUNCH:
             running_hash = launch.settings_hash
