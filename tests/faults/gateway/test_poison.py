@@ -194,12 +194,11 @@ async def test_suspects_of_two_gateways_do_not_start_together(tmp_path):
     """Both wait for the same load. In one more crash together, both would be refused."""
 
     async def send(url, request):
-        while (seen := await watch(url, request, timeout=300)).error and "not sent again" in seen.error["message"]:
-            pass
+        seen = await watch(url, request, group="a", timeout=300)
         return seen.error and seen.error["type"]
 
     sim = (*SIM, "--sim-prefill-rate=500", "--sim-load-seconds=10")
-    async with running(tmp_path, ("a",), tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
+    async with running(tmp_path, tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
         other_url, _ = await cluster.spawn_gateway("gw2", "gw2")
         await asyncio.sleep(5)
         innocent = send(other_url, body(prompt=[20] * 300, tokens=20))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import structlog
 
@@ -45,6 +45,7 @@ class Suspects(StreamObserver):
     evidence: WeakKeyDictionary[Stream, Suspect] = field(default_factory=WeakKeyDictionary)
     _last_sent: dict[str, Stream] = field(default_factory=dict)  # by model
     _waiting_since: dict[Stream, float] = field(default_factory=dict)
+    _awaited_group: WeakSet[Stream] = field(default_factory=WeakSet)
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -165,7 +166,10 @@ class Suspects(StreamObserver):
         if self.table.cluster_load.peer_load.gateways <= 1 or self.evidence[stream].is_one_of_many:
             return 0.0
         if self._list_ready(stream).issubset(self.find_barred_launches(stream)):
+            self._awaited_group.add(stream)
             return 0.0  # it begins when there is one
+        if stream not in self._awaited_group:
+            return 0.0  # the stored suspects' clients may be long gone
         return min(MAX_WAIT_SECONDS, START_SECONDS * self.history.count_rivals_ahead(stream))
 
     def _is_starting(self, stream: Stream) -> bool:
