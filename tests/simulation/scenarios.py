@@ -47,7 +47,10 @@ SCENARIOS = {
         lambda fleet: fleet.kill_engine(0), replicas=1, load_seconds=540, warm_up_seconds=LONG_WARM_UP, seconds=600
     ),
     "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60)),
-    "cut-off": Scenario(lambda fleet: fleet.cut_engine(0, 40), can_be_real=False),
+    # SGLang decodes one step between two slices. Eight in a turn would leave a stalled stream's target mostly idle.
+    "cut-off": Scenario(
+        lambda fleet: fleet.cut_engine(0, 40), engine_args=("--sim-steps-per-turn", "1"), can_be_real=False
+    ),
     "kill-gateway": Scenario(lambda fleet: fleet.kill_gateway()),
     "kill-daemon": Scenario(
         lambda fleet: fleet.kill_daemon(0, 55), replicas=1, warm_up_seconds=LONG_WARM_UP, seconds=60
