@@ -24,7 +24,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
 MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
-START_SECONDS = MAX_WAIT_SECONDS / 12  # one such prefill
+START_SECONDS = MAX_WAIT_SECONDS / 12  # one such prefill, so that a suspect has crashed or passed before the next
 BARRED = "it may have crashed an engine, so it does not go to the last ready group"
 NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
 
