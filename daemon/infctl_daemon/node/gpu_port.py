@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Protocol
 
 from infctl.store.records.cluster import GroupSpec
@@ -17,6 +17,9 @@ class GpuPort(Protocol):
 
     def refuse_standby(self, spec: GroupSpec) -> str:
         """Return why no standby may keep the group's GPUs open now, or ""."""
+
+    def is_held_by(self, pids: Set[int]) -> bool:
+        """Check whether NVML shows GPU memory that these processes hold, or may hold because it has no owner."""
 
     def xid_of(self, pid: int) -> int | None:
         """Return the Xid that recently named this process, if any."""
@@ -43,6 +46,9 @@ class NoGpus:
 
     def refuse_standby(self, spec: GroupSpec) -> str:
         return ""
+
+    def is_held_by(self, pids: Set[int]) -> bool:
+        return False
 
     def xid_of(self, pid: int) -> int | None:
         return None

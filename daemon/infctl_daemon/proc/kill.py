@@ -1,7 +1,7 @@
 """Kills a launch's processes, including any forked meanwhile, and removes its files from /dev/shm.
 
 Only processes in the container, recorded by pid and start time, or descended from those are signalled, each once. A
-process that cannot die (state D) is reported with its kernel stack, and keeps its launch ending and its GPU taken.
+process that cannot die (state D) is reported with its kernel stack, and the caller decides whether to wait for it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import contextlib
 import os
 import re
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
@@ -25,6 +25,8 @@ STUCK_AFTER = 5.0  # freeing an engine's memory takes seconds; any longer after 
 # "sem.mp-" are multiprocessing semaphores, which only a clean exit removes
 _MAPPED = ("sglang_loads", "sgl_shm_", "sem.mp-")
 _WITH_PID = re.compile(r"(?:sgl_shm_.*?|multi_tokenizer_args|sglang_loads(?:_.*?)?)_(\d+)(?:_.*)?")
+
+OnStuck = Callable[[Sequence[stuck.StuckProcess]], bool | None]  # it returns True to end the wait for them
 
 
 async def kill_tree(tree: ProcessTree, deadline: float) -> bool:
@@ -42,15 +44,13 @@ async def kill_tree(tree: ProcessTree, deadline: float) -> bool:
             return False
 
 
-async def kill_until_gone(tree: ProcessTree, on_stuck: Callable[[str], None], every: float = STUCK_AFTER) -> None:
-    """Kill until no process is alive. Call `on_stuck` whenever the evidence about survivors changes."""
-    last_evidence = ""
+async def kill_until_gone(tree: ProcessTree, on_stuck: OnStuck, every: float = STUCK_AFTER) -> None:
+    """Kill until no process is alive, or until `on_stuck` gives up. It gets the survivors `every` so many seconds."""
     while not await kill_tree(tree, every):
-        survivors = [stuck.examine(process.ident, process.title) for process in tree.living]
-        evidence = stuck.text(survivor for survivor in survivors if survivor is not None)
-        if evidence and evidence != last_evidence:
-            last_evidence = evidence
-            on_stuck(evidence)
+        examined = (stuck.examine(process.ident, process.title) for process in tree.living)
+        if (survivors := list(filter(None, examined))) and on_stuck(survivors):
+            tree.forget_survivors()
+            return
 
 
 def kill_recorded(
@@ -90,13 +90,12 @@ async def end_recorded(
     main: ProcessId,
     recorded: frozenset[ProcessId],
     container: Container | None,
-    on_stuck: Callable[[str], None],
+    on_stuck: OnStuck,
     every: float = STUCK_AFTER,
 ) -> frozenset[int]:
-    """Kill a previous run's launch until no process is alive, and return all of its pids."""
+    """Do the same as `kill_until_gone` for a previous run's launch, and return all of its pids."""
     loop = asyncio.get_running_loop()
     examined_at = loop.time()
-    last_evidence = ""
     known = recorded
     killed = frozenset[ProcessId]()
     while survivors := await asyncio.to_thread(kill_recorded, main, known, killed, container):
@@ -105,10 +104,8 @@ async def end_recorded(
         await asyncio.sleep(0.05)
         if loop.time() - examined_at > every:
             examined_at = loop.time()
-            evidence = stuck.text(survivor for survivor in map(stuck.examine, survivors) if survivor is not None)
-            if evidence and evidence != last_evidence:
-                last_evidence = evidence
-                on_stuck(evidence)
+            if (examined := list(filter(None, map(stuck.examine, survivors)))) and on_stuck(examined):
+                break
     return frozenset(ident.pid for ident in known)
 
 

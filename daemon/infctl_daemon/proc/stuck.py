@@ -1,6 +1,6 @@
 """Reports where in the kernel a process that survived SIGKILL is waiting.
 
-A process in state D cannot be helped from outside, and its GPU stays taken until it exits.
+A process in state D cannot be helped from outside. It runs no more code, but keeps what it has until it exits.
 """
 
 from __future__ import annotations

@@ -323,6 +323,13 @@ class ProcessTree:
             return False
         return True
 
+    def forget_survivors(self) -> None:
+        """Count killed processes as gone. The kernel ends each one as soon as its system call returns."""
+        for process in self.living:
+            process.alive = False
+            self._close_descriptors(process)
+        self._empty.set()
+
     def close(self) -> None:
         """Stop watching; the processes keep running."""
         for process in self.watched.values():

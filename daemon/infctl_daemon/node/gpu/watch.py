@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Any
 
@@ -209,6 +209,11 @@ class GpuWatch:
             if pcis and finding.pci in ("", *pcis) and finding.fault_class.holds:
                 return f"{self.subject(finding.pci)} has the open finding {finding.key}"
         return next((f"{self.subject(pci)} needs a check" for pci in pcis if self.state.needs_canary.get(pci)), "")
+
+    def is_held_by(self, pids: Set[int]) -> bool:
+        gpus = self._sources.last.gpus if self._sources.last else ()
+        other_pids = frozenset(devices.list_owner_pids(gpus) - pids)
+        return any(occupied(device, self._rules, other_pids) for device in devices.list_devices(gpus))
 
     def _standbys(self) -> list[Launch]:
         return [launch for loop in self._loops.values() if (launch := loop.executor.standby.launch)]

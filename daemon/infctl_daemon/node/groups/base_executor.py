@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -18,6 +18,7 @@ from infctl.store.codec import BadRecord
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import lifecycle
 from infctl_daemon.node.launch.state import ExitInfo, Launch
+from infctl_daemon.proc import stuck
 from infctl_daemon.runtime.local_errors import is_local_error
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
@@ -28,12 +29,15 @@ STUCK = "stuck"
 
 
 class BaseExecutor(ABC, Generic[Effect, Event]):
-    """`post` puts an event into the state machine's queue."""
+    """`post` puts an event into the state machine's queue. `is_next_launch_due` asks whether another is to start."""
 
-    def __init__(self, context: NodeContext, group: str, post: Callable[[Event], None]) -> None:
+    def __init__(
+        self, context: NodeContext, group: str, post: Callable[[Event], None], is_next_launch_due: Callable[[], bool]
+    ) -> None:
         self._context = context
         self._group = group
         self._post = post
+        self._is_next_launch_due = is_next_launch_due
         self._tasks = TaskSet()  # one for each running effect
         self._watches = TaskSet()  # run until the launch ends
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -46,7 +50,7 @@ class BaseExecutor(ABC, Generic[Effect, Event]):
 
     @abstractmethod
     def _report_stuck(self, name: str, evidence: str) -> None:
-        """Announce processes that survived SIGKILL. The launch is not gone until they exit."""
+        """Announce processes that survived SIGKILL."""
 
     def _find_launch(self, name: str) -> Launch | None:
         return self.launch if self.launch is not None and self.launch.name == name else None
@@ -86,10 +90,20 @@ class BaseExecutor(ABC, Generic[Effect, Event]):
             return None
         return await lifecycle.end_recorded(self._context, self._group, on_stuck)
 
-    def _on_stuck(self, name: str, evidence: str) -> None:
-        self.stuck = evidence
-        self._log(name).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
-        self._report_stuck(name, evidence)
+    def _on_stuck(self, name: str, survivors: Sequence[stuck.StuckProcess]) -> bool:
+        """Report the survivors, and return whether the next launch starts beside them."""
+        evidence = stuck.text(survivors)
+        if evidence != self.stuck:
+            self.stuck = evidence
+            self._log(name).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
+            self._report_stuck(name, evidence)
+        is_still_exiting = any(survivor.state != "D" for survivor in survivors)
+        pids = {survivor.ident.pid for survivor in survivors}
+        if is_still_exiting or not self._is_next_launch_due() or self._context.gpus.is_held_by(pids):
+            return False
+        message = f"the next launch does not wait for processes that hold no known GPU memory: {evidence}"
+        self._context.events.emit("launch.warning", f"group/{self._group}", message=message, launch=name)
+        return True
 
     async def close(self) -> None:
         """Cancel all tasks and timers. Engine processes keep running."""

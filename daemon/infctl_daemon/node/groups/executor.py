@@ -43,8 +43,14 @@ _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.Wri
 
 
 class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
-    def __init__(self, context: NodeContext, group: str, post: Callable[[GroupEvent], None]) -> None:
-        super().__init__(context, group, post)
+    def __init__(
+        self,
+        context: NodeContext,
+        group: str,
+        post: Callable[[GroupEvent], None],
+        is_next_launch_due: Callable[[], bool],
+    ) -> None:
+        super().__init__(context, group, post, is_next_launch_due)
         self._registrar = Registrar(context, group)
         self._health: HealthWatch | None = None
         self.first_use = FirstUse(context, self._warn)

@@ -85,7 +85,7 @@ class GroupLoop:
         stored = context.state.read(name)
         self.state = Group(name, restart, generation=stored.generation)
         self._has_only_claim = stored.stage == "claimed"  # from the previous run; we have seen no spec either
-        self.executor = GroupExecutor(context, name, self.post)
+        self.executor = GroupExecutor(context, name, self.post, lambda: bool(self.state.wanted))
         self.executor.on_status_change = self.publish_status
         self._conditions = ConditionTracker()
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()

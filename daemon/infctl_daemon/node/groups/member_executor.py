@@ -46,9 +46,10 @@ class MemberExecutor(BaseExecutor[MemberEffect, MemberEvent]):
         context: NodeContext,
         group: str,
         post: Callable[[MemberEvent], None],
+        is_next_launch_due: Callable[[], bool],
         plan_of: Callable[[str], LaunchPlan | None],
     ) -> None:
-        super().__init__(context, group, post)
+        super().__init__(context, group, post, is_next_launch_due)
         self._plan_of = plan_of
         self._notices = FaultNotices(context.node, group)
 

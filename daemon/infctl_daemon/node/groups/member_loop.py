@@ -34,7 +34,7 @@ class MemberLoop:
         state = context.state.read(group)
         # a member that has ended here is never started again
         self.state = Member(group, launch="" if state.unfinished else state.launch)
-        self.executor = MemberExecutor(context, group, self.post, plan_of)
+        self.executor = MemberExecutor(context, group, self.post, lambda: self.state.planned is not None, plan_of)
         self._queue: asyncio.Queue[MemberEvent] = asyncio.Queue()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None

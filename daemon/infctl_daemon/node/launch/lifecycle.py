@@ -1,13 +1,14 @@
 """Starts, records and ends one launch on this host.
 
 Invariants: nothing starts after the launch was told to end, or while another launch of the group is here; its processes
-are recorded on disk before anyone else learns of them; it is gone only when no process is alive and its files in
-/dev/shm are removed.
+are recorded on disk before anyone else learns of them; it is gone only when no process can run any more and its files
+in /dev/shm are removed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -35,6 +36,7 @@ from infctl_daemon.runtime import crash
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 TOO_LATE = "ended before it was started"
+REMOVAL_TRIES = 17  # with doubling delays, that is a day and a half
 
 
 def create_tree(
@@ -197,13 +199,10 @@ def exit_event(launch: Launch, process: WatchedProcess) -> tuple[str, str] | Non
     return (title, launch.status_of(process)) if roles.is_serving_process(title, process.parent) else None
 
 
-async def end(
-    context: NodeContext, launch: Launch, on_stuck: Callable[[str], None], grace_seconds: float = 0.0
-) -> None:
-    """End every process and return when all are gone, however long that takes.
+async def end(context: NodeContext, launch: Launch, on_stuck: kill.OnStuck, grace_seconds: float = 0.0) -> None:
+    """End every process and return when all are gone, or when `on_stuck` gives up those that survive SIGKILL.
 
-    The main process gets SIGTERM and `grace_seconds`; 0 means SIGKILL at once. `on_stuck` receives evidence about
-    processes that survive SIGKILL.
+    The main process gets SIGTERM and `grace_seconds`; 0 means SIGKILL at once.
     """
     launch.ending = True
     context.launch_lock.wake(launch.spec.name)
@@ -259,10 +258,20 @@ async def _remove_container(context: NodeContext, container: Container) -> ExitI
         exit_info = ExitInfo(await container.status(), container.oom_kills(), container.name)
         if not await container.remove():
             context.log.warning("cannot remove the launch's container", container=container.name)
+            context.record_soon(_remove_later(container))
         return exit_info
     except StartFailed as error:
         context.log.warning("cannot query the launch's container", why=error.message)
         return ExitInfo()
+
+
+async def _remove_later(container: Container) -> None:
+    """Try until its last process has exited. What is left after that, the next daemon removes."""
+    for doublings in range(REMOVAL_TRIES):
+        await asyncio.sleep(2**doublings)
+        with contextlib.suppress(StartFailed, OSError):
+            if await container.remove():
+                return
 
 
 async def _terminate(launch: Launch, tree: ProcessTree, seconds: float) -> None:
@@ -305,7 +314,7 @@ def _list_shm_names(state: GroupState, recorded: list[ProcessId]) -> set[str]:
     return names.union(*(procfs.shared_memory(ident.pid) for ident in recorded if procfs.is_alive(ident)))
 
 
-async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str], None]) -> ExitInfo:
+async def end_recorded(context: NodeContext, group: str, on_stuck: kill.OnStuck) -> ExitInfo:
     """Kill and clean up a launch from a previous run, and return its exit information."""
     state = context.state.read(group)
     recorded = [process.ident for process in context.state.leftovers(group)]

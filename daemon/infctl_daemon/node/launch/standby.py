@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from infctl import __version__
@@ -32,7 +32,7 @@ from infctl_daemon.node.launch.engine_info import adapters_of
 from infctl_daemon.node.launch.prepare import attach_engine, check_engine, engine_env
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch_lock import LaunchLock
-from infctl_daemon.proc import exit_records, log_limit
+from infctl_daemon.proc import exit_records, log_limit, stuck
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.proc.tree import WatchedProcess
 
@@ -367,8 +367,8 @@ class Standby:
         self.launch = None
         self._set_status("pending", "it starts once the group is ready")
 
-    def _report_stuck(self, evidence: str) -> None:
-        self._set_status("ending", f"processes survived SIGKILL: {evidence}")
+    def _report_stuck(self, survivors: Sequence[stuck.StuckProcess]) -> None:
+        self._set_status("ending", f"processes survived SIGKILL: {stuck.text(survivors)}")
 
     def _set_status(self, phase: str, message: str = "") -> None:
         launch = self.launch

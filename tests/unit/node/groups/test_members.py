@@ -278,7 +278,7 @@ def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         log_of=lambda *_: get("test"),
     )  # fmt: skip
     launch_plan = msgspec.json.decode(plan(), type=LaunchPlan)
-    member.executor = MemberExecutor(context, "g", member.events.append, lambda launch: launch_plan)
+    member.executor = MemberExecutor(context, "g", member.events.append, lambda: False, lambda launch: launch_plan)
     return member
 
 
