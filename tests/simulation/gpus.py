@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 
 from infctl.domain.gpu.events import DriverSilent, GpuEvent, MonitorChanged, SampleTaken
-from infctl.domain.gpu.sample import CheckResult
+from infctl.domain.gpu.sample import CheckResult, NodeSample, Owner
 from infctl_daemon.gpu import canary
-from infctl_daemon.gpu.nvml.simulated import SimulatedGpus
+from infctl_daemon.gpu.nvml import simulated
+from infctl_daemon.gpu.nvml.simulated import SimulatedGpus, sample_of
 from infctl_daemon.node.gpu import sources
 from tests.simulation.system import kernel
 from tests.support.gpu.gpus import KernelLog
@@ -21,14 +23,19 @@ MMU_FAULT = 31  # the Xid of an illegal address
 
 
 class Gpus:
-    """The driver does not answer on the `silent` hosts, and the compute check fails on the `faulty` ones."""
+    """The driver does not answer on the `silent` hosts, and the compute check fails on the `faulty` ones.
+
+    `owners` has, by host, a process that holds the GPU's memory for as long as it lives.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.silent: set[str] = set()
         self.faulty: set[str] = set()
+        self.owners: dict[str, kernel.Process] = {}
         self._folder = folder
         self._logs: dict[str, KernelLog] = defaultdict(KernelLog)
         sources.NvmlMonitor = self._make_monitor
+        simulated.sample_of = self._sample
         canary.run_level2 = self._check
 
     def write_config(self, host: str) -> Path:
@@ -54,6 +61,15 @@ class Gpus:
             notify(DriverSilent("sample", SAMPLE_DEADLINE) if is_silent else event)
 
         return SimulatedGpus(pass_on, 1, interval)
+
+    def _sample(self, count: int, at: float) -> NodeSample:
+        sample = sample_of(count, at)
+        owner = self.owners.get(kernel.current.process.host)
+        if owner is None or not owner.is_alive:
+            return sample
+        (gpu,) = sample.gpus
+        memory = gpu.memory_total
+        return replace(sample, gpus=(replace(gpu, memory_used=memory, owners=(Owner(owner.pid, memory),)),))
 
     async def _check(self, _python: str, gpus: tuple[str, ...], *_, **__) -> canary.CanaryResult:
         await asyncio.sleep(CHECK_SECONDS)

@@ -41,11 +41,13 @@ OTHER_MODEL = "other"
 _AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=30, max_steps=10, retry_seconds=5)
 _COSTS = ("--sim-decode-seconds", "0.1", "--sim-decode-seconds-each", "0.2", "--sim-steps-per-turn", "1")
 _NEW_FLAGS = ("--sim-decode-seconds-each", "0.16")  # a better version
+_FULL_WARM_UP = warmup.ROUNDS
 
 
 def _lighten(fleet: Fleet) -> None:
-    """Scale the canary as the answers are. Idle polls take most of the CPU, so there are fewer."""
+    """Scale the canary and the warm-up as the answers are. Idle polls take most of the CPU, so there are fewer."""
     fleet.pool["canary"] = {"tokens": 1}
+    warmup.ROUNDS = ((1, 1),)
     fleet.max_engines += 1  # for a replica that is added
     loop.tick_seconds = 0.25
     executor.READY_POLL = process_tree.FAST_SCAN = POLL_SECONDS
@@ -103,15 +105,22 @@ async def _roll_out_crashing_warm_up(fleet: Fleet) -> None:
     await fleet.roll_out(*_NEW_FLAGS, "--sim-poison-token", str(warmup.PROMPT[0]))
 
 
+async def _await_next_load(seconds_after: float) -> Process:
+    """Return the next rank that starts, so long after it has loaded."""
+    began = kernel.now
+    while not (ranks := [rank for rank in _list_ranks() if rank.started_at > began]):  # noqa: ASYNC110
+        await asyncio.sleep(POLL_SECONDS)
+    await asyncio.sleep(ranks[0].started_at + LOAD_SECONDS + seconds_after - kernel.now)
+    return ranks[0]
+
+
 async def _crash_once_in_warm_up(fleet: Fleet) -> None:
     """The first rank of a new template crashes just after its load."""
-    began = kernel.now
+    warmup.ROUNDS = _FULL_WARM_UP  # the short one is over within a poll
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(fleet.roll_out(*_NEW_FLAGS))
-        while not (ranks := [rank for rank in _list_ranks() if rank.started_at > began]):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_SECONDS)
-        await asyncio.sleep(ranks[0].started_at + LOAD_SECONDS + WARM_UP_SECONDS / 3 - kernel.now)
-        ranks[0].exit(1)
+        rank = await _await_next_load(10)
+        rank.exit(1)
 
 
 async def _break_host(fleet: Fleet) -> None:
@@ -238,7 +247,43 @@ async def _leave_stuck_rank(fleet: Fleet, *, holds_gpu: bool) -> None:
     rank.block(180)
     rank.parent.send_signal(signal.SIGKILL)
     if holds_gpu:
+        if fleet.gpus:
+            fleet.gpus.owners["n1"] = rank
         await _crash_ranks(180, lambda other: _is_on_first_host(other) and other is not rank)
+
+
+# Stalls
+
+
+async def _take_long_step(seconds: float, fleet: Fleet) -> None:
+    """The first engine's next step takes so long, unless the engine is restarted."""
+    (rank,) = _list_ranks("n1")
+    fleet.inject(0, "slow", factor=10**6)
+    await asyncio.sleep(seconds)
+    if rank.is_alive:
+        fleet.inject(0, "clear")
+
+
+async def _fail_targets_of_moves(seconds: float, fleet: Fleet) -> None:
+    """The first engine takes a step of two minutes. For so long, the others fail every request."""
+    others = range(1, fleet.replicas)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(_take_long_step(120, fleet))
+        for number in others:
+            fleet.inject(number, "wire", do="http_500", count=sys.maxsize)
+        await asyncio.sleep(seconds)
+        for number in others:
+            fleet.inject(number, "clear")
+
+
+async def _stall_capability_check(seconds: float, fleet: Fleet) -> None:
+    """A rank is killed. The next one hardly advances for so long after its load."""
+    warmup.ROUNDS = ()  # or that would outlast the fault
+    await fleet.kill_engine(0)
+    await _await_next_load(-POLL_SECONDS)
+    fleet.inject(0, "slow", factor=1000)
+    await asyncio.sleep(seconds)
+    fleet.inject(0, "clear")
 
 
 # Replays and pairs
@@ -299,13 +344,18 @@ def _make_sleep(failing_seconds: float, seconds: float) -> Scenario:
     return replace(scenario, set_up=(_lighten, _let_pool_sleep))
 
 
+def _make_freeze(seconds: float) -> Scenario:
+    """It needs the first load, because the daemon waits for a stopped rank as long as that took."""
+    return replace(_make(lambda fleet: fleet.freeze_engine(0, seconds), TWO_LOADS_SECONDS), set_up=(_lighten,))
+
+
 def _make_kv_store(seconds: float) -> Scenario:
     faults = partial(_kill_without_kv_store, seconds)
     return _make(faults, ONE_LOAD_SECONDS, _use_kv_store, set_up_control=lambda fleet: fleet.pool.pop("kvStore"))
 
 
-def _make_receipts(seconds: float) -> Scenario:
-    return _make(partial(_kill_beside_wrong_receipts, seconds), agents=replace(_AGENTS, frequency_penalty=0.1))
+def _make_with_penalties(faults, seconds: float = ONE_LOAD_SECONDS) -> Scenario:
+    return _make(faults, seconds, agents=replace(_AGENTS, frequency_penalty=0.1))
 
 
 def _make_pairs(seconds: float) -> Scenario:
@@ -346,15 +396,30 @@ _SCENARIOS = {
     "short-kv-outage": _make_kv_store(10),
     "failing-standbys": _make_standby(180),
     "repaired-standby": _make_standby(60),
-    "stuck-rank": _make(partial(_leave_stuck_rank, holds_gpu=True)),
-    "harmless-stuck-rank": _make(partial(_leave_stuck_rank, holds_gpu=False)),
-    "wrong-receipts": _make_receipts(400),
-    "brief-wrong-receipts": _make_receipts(5),
+    "stuck-rank": _make_on_gpus(partial(_leave_stuck_rank, holds_gpu=True)),
+    "harmless-stuck-rank": _make_on_gpus(partial(_leave_stuck_rank, holds_gpu=False)),
+    "stuck-rank-without-nvml": _make(partial(_leave_stuck_rank, holds_gpu=True)),
+    "deadlock": _make_with_penalties(partial(_take_long_step, TWO_LOADS_SECONDS), TWO_LOADS_SECONDS),
+    "long-step": _make_with_penalties(partial(_take_long_step, 60), SHORT_SECONDS),
+    "late-thaw": _make_freeze(320),
+    "failing-targets": _make(partial(_fail_targets_of_moves, 120), SHORT_SECONDS),
+    "briefly-failing-targets": _make(partial(_fail_targets_of_moves, 10), SHORT_SECONDS),
+    "slow-check": _make_with_penalties(partial(_stall_capability_check, 240), TWO_LOADS_SECONDS),
+    "briefly-slow-check": _make_with_penalties(partial(_stall_capability_check, 90)),
+    "wrong-receipts": _make_with_penalties(partial(_kill_beside_wrong_receipts, 400)),
+    "brief-wrong-receipts": _make_with_penalties(partial(_kill_beside_wrong_receipts, 5)),
     "broken-transfers": _make_pairs(240),
     "brief-broken-transfers": _make_pairs(10),
 }
-# With fewer, no node would be left for the controller, or no engine for a replay.
-_MIN_REPLICAS = {"rollout-lost-daemons": 4, "rollout-lost-hosts": 4, "wrong-receipts": 2, "brief-wrong-receipts": 2}
+# With fewer, no node would be left for the controller, or too few engines for a replay or a move.
+_MIN_REPLICAS = {
+    "rollout-lost-daemons": 4,
+    "rollout-lost-hosts": 4,
+    "wrong-receipts": 2,
+    "brief-wrong-receipts": 2,
+    "failing-targets": 4,
+    "briefly-failing-targets": 4,
+}
 LIGHT_SCENARIOS = {
     f"{name}-{replicas}": replace(
         scenario, replicas=replicas, agents=replace(scenario.agents, count=AGENTS_PER_REPLICA * replicas)
