@@ -35,6 +35,7 @@ async def test_unkillable_rank_delays_the_restart_while_it_holds_gpu_memory(tmp_
             (first,) = await cluster.ready("a")
             rank = await cluster.rank("a", 1)
             gpus.nvml.gpu(1, owner=f"{rank.pid} {60 << 30}")
+            gpus.nvml.gpu(3, used=40 << 30)  # it has no owner, but is on no GPU of this group
             await wait_for_sample(cluster)
             try:
                 freezer.hold(rank.pid)

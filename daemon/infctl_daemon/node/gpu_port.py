@@ -18,8 +18,8 @@ class GpuPort(Protocol):
     def refuse_standby(self, spec: GroupSpec) -> str:
         """Return why no standby may keep the group's GPUs open now, or ""."""
 
-    def is_held_by(self, pids: Set[int]) -> bool:
-        """Check whether NVML shows GPU memory that these processes hold, or may hold because it has no owner."""
+    def is_held_by(self, group: str, pids: Set[int]) -> bool:
+        """Check whether these processes of a group hold GPU memory. On its GPUs, memory without an owner counts."""
 
     def xid_of(self, pid: int) -> int | None:
         """Return the Xid that recently named this process, if any."""
@@ -47,7 +47,7 @@ class NoGpus:
     def refuse_standby(self, spec: GroupSpec) -> str:
         return ""
 
-    def is_held_by(self, pids: Set[int]) -> bool:
+    def is_held_by(self, group: str, pids: Set[int]) -> bool:
         return False
 
     def xid_of(self, pid: int) -> int | None:

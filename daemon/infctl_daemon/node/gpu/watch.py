@@ -210,8 +210,10 @@ class GpuWatch:
                 return f"{self.subject(finding.pci)} has the open finding {finding.key}"
         return next((f"{self.subject(pci)} needs a check" for pci in pcis if self.state.needs_canary.get(pci)), "")
 
-    def is_held_by(self, pids: Set[int]) -> bool:
-        gpus = self._sources.last.gpus if self._sources.last else ()
+    def is_held_by(self, group: str, pids: Set[int]) -> bool:
+        pcis = {use.pci for use in self.uses() if use.group == group}
+        all_gpus = self._sources.last.gpus if self._sources.last else ()
+        gpus = [gpu for gpu in all_gpus if gpu.pci in pcis or devices.list_owner_pids([gpu]) & pids]
         other_pids = frozenset(devices.list_owner_pids(gpus) - pids)
         return any(occupied(device, self._rules, other_pids) for device in devices.list_devices(gpus))
 

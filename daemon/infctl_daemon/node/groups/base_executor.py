@@ -98,8 +98,9 @@ class BaseExecutor(ABC, Generic[Effect, Event]):
             self._log(name).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
             self._report_stuck(name, evidence)
         is_still_exiting = any(survivor.state != "D" for survivor in survivors)
-        pids = {survivor.ident.pid for survivor in survivors}
-        if is_still_exiting or not self._is_next_launch_due() or self._context.gpus.is_held_by(pids):
+        if is_still_exiting or not self._is_next_launch_due():
+            return False
+        if self._context.gpus.is_held_by(self._group, {survivor.ident.pid for survivor in survivors}):
             return False
         message = f"the next launch does not wait for processes that hold no known GPU memory: {evidence}"
         self._context.events.emit("launch.warning", f"group/{self._group}", message=message, launch=name)

@@ -85,7 +85,7 @@ class GroupLoop:
         stored = context.state.read(name)
         self.state = Group(name, restart, generation=stored.generation)
         self._has_only_claim = stored.stage == "claimed"  # from the previous run; we have seen no spec either
-        self.executor = GroupExecutor(context, name, self.post, lambda: bool(self.state.wanted))
+        self.executor = GroupExecutor(context, name, self.post, self._is_next_launch_due)
         self.executor.on_status_change = self.publish_status
         self._conditions = ConditionTracker()
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
@@ -146,6 +146,13 @@ class GroupLoop:
         spec_entry = cluster.specs.get(self.name)
         hosts = spec_entry[0].placement if spec_entry else ()
         return bool(self.hold_reason) or any(host.node in cluster.cordons for host in hosts)
+
+    def _is_next_launch_due(self) -> bool:
+        """A planned restart applies the specification again only after the old launch has ended."""
+        if self.state.wanted:
+            return True
+        is_stopped_for_good = self.state.end_reason == Cause.DAEMON_STOPPED or self._is_start_held()
+        return self.name in self._context.cluster.specs and not is_stopped_for_good
 
     async def caught_up(self) -> None:
         """Wait until adoption has finished and all queued events have been handled."""
