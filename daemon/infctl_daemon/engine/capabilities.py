@@ -149,9 +149,13 @@ def is_blamed(problem: str) -> bool:
     return WARMUP_CRASHED in problem or CHECK_CRASHED in problem
 
 
+def is_unfinished(problem: str) -> bool:
+    return _UNFINISHED in problem
+
+
 def is_incomplete(problem: str) -> bool:
     """Check whether a probe has had no result, so that another check may prove more."""
-    return is_blamed(problem) or _NO_TIME in problem or _UNFINISHED in problem
+    return is_blamed(problem) or _NO_TIME in problem or is_unfinished(problem)
 
 
 async def prove(

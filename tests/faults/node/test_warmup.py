@@ -179,6 +179,25 @@ async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> N
 
 
 @pytest.mark.simulated
+async def test_long_compile_in_the_capability_check_costs_no_load(tmp_path: Path) -> None:
+    pauses = ["--sim-first-use-seconds", "200"]  # longer than the timeouts of the check and the canary together
+    async with running(tmp_path, (), patience=300) as cluster:
+        await cluster.apply_groups(["a"], tp=1, sim=pauses, health={"warmup": False})
+        (endpoint,) = await cluster.ready("a", timeout=300)
+        assert "did not finish the check" in endpoint.plugin_problem
+        assert len((await watch(cluster.url, body(tokens=2))).ids) == 2
+        assert await restarts(cluster, "a") == 0
+
+
+@pytest.mark.simulated
+async def test_deadlock_in_the_capability_check_costs_one_load(tmp_path: Path) -> None:
+    async with running(tmp_path, ()) as cluster:
+        await cluster.apply_groups(["a"], tp=1, sim=["--sim-first-use-seconds", "86400"], health={"warmup": False})
+        await cluster.ready("a", timeout=400)  # hangSeconds, the canary's timeout and a start
+        assert await restarts(cluster, "a") == 1
+
+
+@pytest.mark.simulated
 async def test_relaunch_warms_up_for_what_the_pool_served(tmp_path: Path) -> None:
     def list_first_uses(launch: str) -> set[str]:
         return set(re.findall(r"first use of (\w+)", Path(tmp_path, "node", "logs", f"{launch}.log").read_text()))

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from infctl.domain.causes import Kind, Recovery, traits, was_killed
-from infctl.domain.errors import NotReady, StoreError
+from infctl.domain.errors import NotReady, Rejected, StoreError
 from infctl.domain.group.restart import MAX_RETRY, RestartPolicy
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records.cluster import EndpointRecord, GroupSpec
@@ -79,6 +79,9 @@ class FirstUse:
                 self._stage = "check"
             outcome = await capabilities.prove(launch.engine, launch.spec, time_left(), skipped)
             launch.capabilities, launch.plugin_problem = outcome
+            if capabilities.is_unfinished(launch.plugin_problem) and not launch.ending:
+                show("waiting for the engine, which has stalled in the capability check")
+                await _wait_for_answer(launch, min(time_left(), launch.spec.health.hang - capabilities.DEADLINE))
             await _check_slices(launch, time_left())
         else:
             launch.plugin_problem = capabilities.CHECK_CRASHED
@@ -190,6 +193,14 @@ class FirstUse:
                 if spec and _hash_without_place(decode(GroupSpec, spec.value)) == _hash_without_place(launch.spec):
                     return True
         return False
+
+
+async def _wait_for_answer(launch: Launch, seconds: float) -> None:
+    """No abort ends a step, such as a probe's compile. It gets as long as any stall, and then the canary decides."""
+    assert launch.canary is not None
+    with contextlib.suppress(TimeoutError, NotReady, Rejected):
+        async with asyncio.timeout(seconds):
+            await launch.canary.recheck(seconds)
 
 
 async def _check_slices(launch: Launch, seconds: float) -> None:
