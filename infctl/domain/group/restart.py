@@ -15,9 +15,10 @@ from infctl.domain.causes import Recovery, traits
 
 LONGEST_LOAD = 8  # load deadlines, however well the load advances
 FIRST_RETRY = 15.0  # two tries fall within a minute, in which most late mounts and networks come up
-MAX_RETRY = 300.0  # for a spec that has never served: at most 12 wasted loads an hour
+MAX_RETRY = 300.0  # in the recordings of releases up to 0.4.0
 # Any wait adds to the outage once its cause is gone. This one lets the controller see the failure, and act on it.
 MAX_SERVED_RETRY = 5.0
+UNSERVED_RETRY = 30.0  # about as long as plain SGLang takes to fail, so that a wrong spec asks the hub no more often
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +43,7 @@ class RestartPolicy:
     good_life: float = 300.0
     count_in_a_row: bool = False
     retry_failed: bool = False
-    max_retry: float = MAX_RETRY  # as in the recordings of releases up to 0.4.0
+    max_retry: float = MAX_RETRY
 
     def delay(self, failures: int, chance: float = 0.5) -> float:
         """Return the backoff after `failures` recent failures: doubling from `first_delay`, up to `max_delay`.
@@ -117,7 +118,8 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
 
 def retry_delay(retries: int, launch: str, *, has_served: bool, max_retry: float = MAX_RETRY) -> float:
     """Return how long a failed group waits after `retries` tries. A spec that never served is probably wrong."""
-    backoff = RestartPolicy(FIRST_RETRY, max_retry) if has_served else RestartPolicy(MAX_RETRY, MAX_RETRY)
+    unserved_delay = max(max_retry, UNSERVED_RETRY)
+    backoff = RestartPolicy(FIRST_RETRY, max_retry) if has_served else RestartPolicy(unserved_delay, unserved_delay)
     return backoff.delay(retries + 1, chance(launch))
 
 

@@ -63,6 +63,21 @@ async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes:
         await wait_until_clean(cluster)
 
 
+@pytest.mark.parametrize("nodes", [1, 4])
+async def test_first_deployment_starts_soon_after_a_repair(tmp_path: Path, nodes: int) -> None:
+    broken = tmp_path / "broken"
+    broken.touch()
+    async with templated(tmp_path, nodes) as cluster:
+        await cluster.apply_pool(1, cluster.template("--sim-fail-start-if", str(broken)))
+        await asyncio.sleep(400)  # it has tried all the hosts that it will
+        assert len(await cluster.events("rollout.failed")) == 1
+        broken.unlink()
+        repaired_at = now_ms()
+        await cluster.settled(timeout=400)
+        assert now_ms() - repaired_at < 40_000
+        assert len((await watch(cluster.url, body(tokens=4))).ids) == 4
+
+
 async def test_pool_stays_failed_while_its_group_is_tried_again(tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     async with templated(tmp_path, nodes=1) as cluster:
@@ -102,9 +117,9 @@ async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -
         cluster.noded.start()
         await cluster.apply(cluster.spec("new", node="a"))
         status = await cluster.status("g", phase="failed")
-        assert seconds_to_retry(status) < 60
+        assert seconds_to_retry(status) < 10
         assert status.retry_at in status.hint
-        assert seconds_to_retry(await cluster.status("new", phase="failed")) > 200
+        assert seconds_to_retry(await cluster.status("new", phase="failed")) > 20
         unmounted.rename(cluster.model_path)
         await cluster.ready("g", not_launch=first.launch)
         assert not (await cluster.status("g", phase="ready")).retry_at

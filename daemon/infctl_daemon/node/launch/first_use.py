@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from infctl.domain.causes import Kind, Recovery, traits, was_killed
 from infctl.domain.errors import NotReady, Rejected, StoreError
-from infctl.domain.group.restart import MAX_RETRY, RestartPolicy
+from infctl.domain.group.restart import RestartPolicy
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records.cluster import EndpointRecord, GroupSpec
 from infctl.store.spec_hash import launch_hash
@@ -30,7 +30,8 @@ from infctl_engine import slices
 from infctl_engine.hooks import failure_marker
 
 FAILURES_TO_BLAME = 2  # if one may be an accident
-RECHECK_POLICY = RestartPolicy(first_delay=5.0, max_delay=MAX_RETRY)  # interrupted streams are replayed first
+# Interrupted streams are replayed first. In the end, checks of a minute take a sixth of the time.
+RECHECK_POLICY = RestartPolicy(first_delay=5.0, max_delay=300.0)
 
 
 class FirstUse:

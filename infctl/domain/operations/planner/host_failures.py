@@ -9,7 +9,6 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 
 from infctl.domain.backoff import backoff_delay
-from infctl.domain.group.restart import MAX_RETRY
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.operations.planner.availability import PARTNER
 from infctl.domain.operations.planner.cluster import Group
@@ -26,7 +25,7 @@ HOSTS_TO_SERVE_ON = 2  # fewer, because clients notice each try
 FIRST_BACKOFF = 300.0
 MAX_BACKOFF = 3600.0
 FORGET_AFTER = 4 * 3600.0
-SHARED_OUTAGE_WAIT = 2 * MAX_RETRY  # by then the daemons have tried many times where the groups are
+SHARED_OUTAGE_WAIT = 600.0  # by then the daemons have tried many times where the groups are
 SUSPECT_WAIT = 90.0  # for the verdict on a request, or else another try where the group is
 MAX_REMEMBERED = 100
 MAX_REASON_LENGTH = 500
