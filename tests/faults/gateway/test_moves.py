@@ -112,6 +112,19 @@ async def test_a_target_that_fails_slices_costs_the_stream_nothing(moves):
     await check_prepared_move(moves, seen.stream, "b")
 
 
+@pytest.mark.parametrize("recovers", ["a", "b"])
+async def test_a_stream_outlasts_a_stall_beside_a_failing_target(tmp_path, recovers):
+    async with moving(tmp_path) as moves:
+        seen = await moves.start("a", new_prompt())
+        await moves.inject("b", "wire", do="http_500", count=1000)
+        await moves.inject("a", "slow", factor=STOPPED)
+        await asyncio.sleep(40)
+        assert (seen.error, count_moves(seen)) == (None, 0)
+        await moves.inject("b", "wire", do="http_500", count=0)
+        await moves.inject(recovers, "clear")
+        await moves.check_answers(recovers, seen)
+
+
 async def test_a_drain_hands_over_in_time_and_an_undrain_calls_it_off(tmp_path):
     """The schedule alone would hand over after 15 s."""
     async with moving(tmp_path) as moves:

@@ -88,7 +88,7 @@ class StallHandler:
 
     def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:
         """Return whether the pool has the ready groups that the action needs."""
-        if action is Action.STAY:
+        if action is Action.STAY or self._migrator.has_failed_often(stream):
             return False
         route = self._router.alternative(stream, (launch,), urgent=urgent)
         if route is None:

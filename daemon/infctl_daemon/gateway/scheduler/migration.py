@@ -68,7 +68,7 @@ class Migrator:
             return NotMigrated("searching", "it is waiting for a worker")
         if not is_movable(state):
             return NotMigrated("not-recoverable", f"it cannot be continued elsewhere: {stream.contract_reason}")
-        if self._has_failed_often(stream) and not is_named:
+        if self.has_failed_often(stream) and not is_named:
             return NotMigrated("no-other-worker", f"{MAX_FAILED_SLICES} workers have failed to prefill it")
         switch = ev.MigrateRequested(by, to)
         move = Move(Source.HEALTHY, switch, state.launch, f"moved by {by}", state.committed, to=to, is_named=is_named)
@@ -87,7 +87,7 @@ class Migrator:
         since = stream.context.now() - seconds
         move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), since, avoid=stream.state.excluded)
         stream.moved_as_suspect |= is_suspect
-        if is_suspect or self._has_failed_often(stream) or not self._prepare(stream, move):
+        if is_suspect or self.has_failed_often(stream) or not self._prepare(stream, move):
             stream.context.metrics.count(BROKEN, Break.FROZEN)
             stream.feed(switch)
 
@@ -117,7 +117,8 @@ class Migrator:
             self.queue.add(stream, move, route, prompt)
         return route is not None
 
-    def _has_failed_often(self, stream: Stream) -> bool:
+    def has_failed_often(self, stream: Stream) -> bool:
+        """Check whether targets have lately failed so many of its slices that an attempt would fail there too."""
         failed_at = self._failed_slices.get(stream, [])
         if len(failed_at) < MAX_FAILED_SLICES:
             return False
@@ -130,7 +131,7 @@ class Migrator:
         stream = preparation.stream
         if may_be_cause:
             self._failed_slices.setdefault(stream, []).append(stream.context.now())
-        if not self._has_failed_often(stream):
+        if not self.has_failed_often(stream):
             self._route_again(preparation, (launch,))
 
     def on_launch_ended(self, launch: str) -> list[Stream]:
