@@ -7,12 +7,15 @@ refuse a connection or fail their health check, and replays nothing.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import sys
 from collections import Counter
 
 import aiohttp
 from aiohttp import web
+
+from infctl.domain.ids import stream_id
 
 HEALTH_SECONDS = 1.0  # between checks, and for each; quicker than usual, which favours the control
 KEY_TOKENS = 32  # that tell conversations apart
@@ -23,6 +26,7 @@ class Balancer:
         self._http = http
         self._healthy: set[str] = set()
         self._homes: dict[tuple[int, ...], str] = {}
+        self._numbers = itertools.count()
 
     async def watch(self, engine: str) -> None:
         while True:
@@ -52,6 +56,8 @@ class Balancer:
 
     async def _relay(self, request: web.Request, engine: str, body: bytes) -> web.StreamResponse:
         headers = {"content-type": "application/json"}
+        rid = stream_id(next(self._numbers), bytes(11))  # an engine's `wire` faults spare requests with other ids
+        body = body.replace(b"{", f'{{"rid": "{rid}", '.encode(), 1)
         async with self._http.post(f"{engine}/generate", data=body, headers=headers) as upstream:
             response = web.StreamResponse(status=upstream.status, headers={"content-type": upstream.content_type})
             await response.prepare(request)
