@@ -19,7 +19,7 @@ def loading(seconds: int, shards: int) -> list[str]:
 
 async def test_only_advancing_load_outlasts_deadline(tmp_path: Path) -> None:
     """Only the owner's log has the progress bar. That of `stuck` is drawn again and again, but never moves."""
-    restart = Restart(load_deadline=75.0, attempts=0)
+    restart = Restart(load_deadline=75.0, attempts=0, retry_failed=False)
     async with hosts_cluster(tmp_path, ("a", "b")) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b"), restart=restart, engine_args=loading(120, 16)))
         await cluster.apply(cluster.spec("stuck", node="a", tp=1, restart=restart, engine_args=loading(300, 1)))
