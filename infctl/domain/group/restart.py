@@ -118,7 +118,7 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
 
 def retry_delay(retries: int, launch: str, *, has_served: bool, max_retry: float = MAX_RETRY) -> float:
     """Return how long a failed group waits after `retries` tries. A spec that never served is probably wrong."""
-    unserved_delay = max(max_retry, UNSERVED_RETRY)
+    unserved_delay = max(max_retry, UNSERVED_RETRY)  # old recordings replay with their longer one
     backoff = RestartPolicy(FIRST_RETRY, max_retry) if has_served else RestartPolicy(unserved_delay, unserved_delay)
     return backoff.delay(retries + 1, chance(launch))
 

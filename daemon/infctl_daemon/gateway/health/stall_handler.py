@@ -87,7 +87,7 @@ class StallHandler:
                 self._migrator.leave_stall(stream, launch, why, seconds, is_suspect=action is not Action.MOVE)
 
     def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:
-        """Return whether the pool has the ready groups that the action needs."""
+        """Return whether the pool has the ready groups that the action needs, and they have not failed the stream."""
         if action is Action.STAY or self._migrator.has_failed_often(stream):
             return False
         route = self._router.alternative(stream, (launch,), urgent=urgent)
