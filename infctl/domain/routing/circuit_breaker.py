@@ -52,6 +52,10 @@ class CircuitBreaker:
         """Record a dispatch; after an open period it is the trial."""
         return replace(self, closed_until=now + TRIAL_SECONDS) if self.on_trial else self
 
+    def end_open_period(self, now: float) -> CircuitBreaker:
+        """Allow the next trial at once. If that fails, the back-off goes on."""
+        return self if self.allows(now) else replace(self, closed_until=now)
+
     def after_first_token(self) -> CircuitBreaker:
         """Record a first token, which ends the trial but keeps the backoff."""
         return replace(self, failures=0, closed_until=-1e9, on_trial=False) if self.on_trial else self

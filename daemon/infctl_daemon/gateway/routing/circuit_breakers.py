@@ -50,7 +50,16 @@ class CircuitBreakers:
         self._table.set_breaker(launch, self._breaker_of(launch).sent(self._table.now()))
 
     def first_token(self, launch: str) -> None:
-        self._table.set_breaker(launch, self._breaker_of(launch).after_first_token())
+        breaker = self._breaker_of(launch)
+        self._table.set_breaker(launch, breaker.after_first_token())
+        if breaker.on_trial:
+            self._end_open_periods()
+
+    def _end_open_periods(self) -> None:
+        """Workers often fail for the same cause. The first to recover must not get all the requests that waited."""
+        now = self._table.now()
+        for launch, health in self._table.health().items():
+            self._table.set_breaker(launch, health.breaker.end_open_period(now))
 
     def succeeded(self, launch: str) -> None:
         """Reset the breaker after a complete response."""
