@@ -125,6 +125,44 @@ async def test_a_stream_outlasts_a_stall_beside_a_failing_target(tmp_path, recov
         await moves.check_answers(recovers, seen)
 
 
+@pytest.mark.parametrize("outage_seconds", [5, 70])
+async def test_a_stalled_stream_moves_soon_after_its_target_is_repaired(tmp_path, outage_seconds):
+    async with moving(tmp_path) as moves:
+        seen = await moves.start("a", new_prompt())
+        await moves.inject("b", "wire", do="http_500", count=1000)
+        await moves.inject("a", "slow", factor=STOPPED)
+        await asyncio.sleep(outage_seconds)
+        await moves.inject("b", "clear")
+        await until(lambda: count_moves(seen), 20, "the stream has moved")  # the longest pause and a prefill
+        await moves.check_answers("b", seen)
+
+
+async def test_a_stalled_stream_finds_the_one_target_that_works(tmp_path):
+    async with moving(tmp_path, groups="abcde") as moves:
+        seen = await moves.start("a", new_prompt())
+        for _ in range(2):  # so that routing prefers the failing workers, which are idle
+            await moves.start("e", new_prompt())
+        for group in "bcd":
+            await moves.inject(group, "wire", do="http_500", count=1000)
+        await moves.inject("a", "slow", factor=STOPPED)
+        await until(lambda: count_moves(seen), 10, "the stream has moved")
+        await moves.check_answers("e", seen)
+
+
+async def test_a_stream_that_may_have_crashed_a_target_pauses_for_a_minute(tmp_path):
+    async with moving(tmp_path, groups="abc", restart=STAYS_DOWN) as moves:
+        seen = await moves.start("a", new_prompt())
+        for group in "bc":
+            await moves.inject(group, "wire", do="http_500", count=1000)
+        await moves.inject("a", "slow", factor=STOPPED)
+        await asyncio.sleep(10)
+        await moves.kill("b")
+        await moves.inject("c", "clear")
+        await asyncio.sleep(40)
+        assert (seen.error, count_moves(seen)) == (None, 0)
+        await moves.check_answers("c", seen)
+
+
 async def test_a_drain_hands_over_in_time_and_an_undrain_calls_it_off(tmp_path):
     """The schedule alone would hand over after 15 s."""
     async with moving(tmp_path) as moves:

@@ -18,6 +18,7 @@ from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.machine import RUNNING, is_movable
+from infctl.domain.routing.failed_slices import NO_FAILED_SLICES, FailedSlices
 from infctl.domain.routing.slices import Source
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.metrics import BROKEN
@@ -33,8 +34,6 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 TICK_SECONDS = 0.25  # that of the stall detector, whose findings it acts on
 MAX_SEARCHES = 8  # for a target with room, in one tick; each takes milliseconds with a long context
-MAX_FAILED_SLICES = 3  # of one stream, as for its migrations: it may be what crashes the targets
-FAILED_SLICES_TTL_SECONDS = 60.0  # then it is tried again, in case the targets were at fault; it doubles
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +55,7 @@ class Migrator:
     replays: ReplayQueue
     queue: PrefillQueue
     draining: dict[str, str] = field(default_factory=dict)
-    _failed_slices: WeakKeyDictionary[Stream, list[float]] = field(default_factory=WeakKeyDictionary)
+    _failed_slices: WeakKeyDictionary[Stream, FailedSlices] = field(default_factory=WeakKeyDictionary)
     _known_launches: set[str] = field(default_factory=set)
 
     def move(self, stream: Stream, by: str, to: str = "", *, is_named: bool = False) -> NotMigrated | None:
@@ -69,7 +68,8 @@ class Migrator:
         if not is_movable(state):
             return NotMigrated("not-recoverable", f"it cannot be continued elsewhere: {stream.contract_reason}")
         if self.has_failed_often(stream) and not is_named:
-            return NotMigrated("no-other-worker", f"{MAX_FAILED_SLICES} workers have failed to prefill it")
+            why = "other workers keep failing to prefill it; name the stream to try it anyway"
+            return NotMigrated("no-other-worker", why)
         switch = ev.MigrateRequested(by, to)
         move = Move(Source.HEALTHY, switch, state.launch, f"moved by {by}", state.committed, to=to, is_named=is_named)
         if not self.router.can_migrate(stream, to) or not self._prepare(stream, move):
@@ -111,7 +111,11 @@ class Migrator:
     def _prepare(self, stream: Stream, move: Move) -> bool:
         """Return whether the move has a target. It then replaces the stream's earlier one."""
         prompt = self.router.lookup(stream)
-        route = self.router.find_target(stream, prompt, (move.origin, *move.avoid), move.to)
+        exclude = (move.origin, *move.avoid)
+        tried = self._failed_slices.get(stream, NO_FAILED_SLICES).tried
+        route = self.router.find_target(stream, prompt, (*exclude, *tried), move.to)
+        if route is None and tried:
+            route = self.router.find_target(stream, prompt, exclude, move.to)
         if route is not None:
             stream.drop_preparation()
             self.queue.add(stream, move, route, prompt)
@@ -119,18 +123,20 @@ class Migrator:
 
     def has_failed_often(self, stream: Stream) -> bool:
         """Check whether targets have lately failed so many of its slices that an attempt would fail there too."""
-        failed_at = self._failed_slices.get(stream, [])
-        if len(failed_at) < MAX_FAILED_SLICES:
-            return False
-        pause = FAILED_SLICES_TTL_SECONDS * 2.0 ** (len(failed_at) - MAX_FAILED_SLICES)
-        return stream.context.now() - failed_at[-1] < pause
+        failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
+        now = stream.context.now()
+        return failed.is_paused(sum(self._may_have_crashed(launch, now) for launch in failed.launches), now)
+
+    def _may_have_crashed(self, launch: str, now: float) -> bool:
+        return self.table.record(launch) is None or not self.table.health_of(launch).is_available(now)
 
     # targets
     def on_slice_failed(self, preparation: Preparation, launch: str, *, may_be_cause: bool) -> None:
         """Look for another target for a stream that its source still has."""
         stream = preparation.stream
         if may_be_cause:
-            self._failed_slices.setdefault(stream, []).append(stream.context.now())
+            failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
+            self._failed_slices[stream] = failed.add(launch, stream.context.now())
         if not self.has_failed_often(stream):
             self._route_again(preparation, (launch,))
 
