@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import signal
+import string
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -183,9 +184,28 @@ async def test_long_compile_in_the_capability_check_costs_no_load(tmp_path: Path
     pauses = ["--sim-first-use-seconds", "200"]  # longer than the timeouts of the check and the canary together
     async with running(tmp_path, (), patience=300) as cluster:
         await cluster.apply_groups(["a"], tp=1, sim=pauses, health={"warmup": False})
-        (endpoint,) = await cluster.ready("a", timeout=300)
-        assert "did not finish the check" in endpoint.plugin_problem
-        assert len((await watch(cluster.url, body(tokens=2))).ids) == 2
+        (endpoint,) = await cluster.ready("a", timeout=700)
+        assert not endpoint.plugin_problem
+        for _ in range(10):  # no probe is left that could stall a client
+            async with asyncio.timeout(5):
+                assert len((await watch(cluster.url, body(tokens=2))).ids) == 2
+            await asyncio.sleep(3)
+        assert await restarts(cluster, "a") == 0
+
+
+@pytest.mark.simulated
+async def test_compile_that_logs_progress_may_outlast_the_load_deadline(tmp_path: Path) -> None:
+    spec = {"health": {"warmup": False}, "restart": {"loadDeadlineSeconds": 70}}
+    async with running(tmp_path, ()) as cluster:
+        await cluster.apply_groups(["a"], tp=1, sim=["--sim-first-use-seconds", "200"], **spec)
+        await asyncio.sleep(10)
+        launch = (await cluster.status("a")).launch
+        (log,) = [path for path in (tmp_path / "node").rglob("*.log") if launch in str(path)]
+        for kernel in string.ascii_lowercase:
+            with log.open("a") as file:
+                file.write(f"compiling kernel {kernel}\n")
+            await asyncio.sleep(20)
+        await cluster.ready("a")
         assert await restarts(cluster, "a") == 0
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -78,11 +79,7 @@ class FirstUse:
         if self._is_check_safe:
             if self._stage != "warm-up" or self.warmup.suspect is None:
                 self._stage = "check"
-            outcome = await capabilities.prove(launch.engine, launch.spec, time_left(), skipped)
-            launch.capabilities, launch.plugin_problem = outcome
-            if capabilities.is_unfinished(launch.plugin_problem) and not launch.ending:
-                show("waiting for the engine, which has stalled in the capability check")
-                await _wait_for_answer(launch, min(time_left(), launch.spec.health.hang - capabilities.DEADLINE))
+            await _check_capabilities(launch, skipped, time_left, show)
             await _check_slices(launch, time_left())
         else:
             launch.plugin_problem = capabilities.CHECK_CRASHED
@@ -196,12 +193,38 @@ class FirstUse:
         return False
 
 
-async def _wait_for_answer(launch: Launch, seconds: float) -> None:
+async def _check_capabilities(
+    launch: Launch, skipped: list[str], time_left: Callable[[], float], show: Callable[[str], None]
+) -> None:
+    """Check again after a stall while that gets further, because later a probe's compile would stall clients."""
+    assert launch.engine is not None
+    is_first_check = True
+    while True:
+        proved, problem = await capabilities.prove(launch.engine, launch.spec, time_left(), skipped)
+        has_advanced = is_first_check or len(proved) > len(launch.capabilities)
+        if has_advanced or not capabilities.is_incomplete(problem):
+            launch.capabilities = proved
+            launch.plugin_problem = problem
+        if not capabilities.is_unfinished(problem) or launch.ending:
+            return
+        show("waiting for the engine, which has stalled in the capability check")
+        has_answered = await _wait_for_answer(launch, time_left)
+        if not (has_answered and has_advanced):
+            return
+        is_first_check = False
+
+
+async def _wait_for_answer(launch: Launch, time_left: Callable[[], float]) -> bool:
     """No abort ends a step, such as a probe's compile. It gets as long as any stall, and then the canary decides."""
     assert launch.canary is not None
-    with contextlib.suppress(TimeoutError, NotReady, Rejected):
-        async with asyncio.timeout(seconds):
-            await launch.canary.recheck(seconds)
+    hang_at = time.monotonic() + launch.spec.health.hang - capabilities.DEADLINE
+    with contextlib.suppress(NotReady, Rejected):
+        while (seconds := min(time_left(), hang_at - time.monotonic())) > 0:  # progress moves the load deadline
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await launch.canary.recheck(launch.spec.health.hang)
+                return True
+    return False
 
 
 async def _check_slices(launch: Launch, seconds: float) -> None:
