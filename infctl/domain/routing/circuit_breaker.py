@@ -22,13 +22,17 @@ HISTORY_SECONDS = 300.0  # far beyond the longest pause, so that a lasting fault
 
 @dataclass(frozen=True, slots=True)
 class CircuitBreaker:
-    """Consecutive `failures` (the last at `at`) and open periods (`rests`). No request passes before `closed_until`."""
+    """Consecutive `failures` (the last at `at`) and open periods (`rests`, the last until `open_until`).
+
+    No request passes before `closed_until`, which is later while a trial runs.
+    """
 
     failures: int = 0
     at: float = -1e9
     rests: int = 0
     closed_until: float = -1e9
     on_trial: bool = False
+    open_until: float = -1e9
 
     def allows(self, now: float) -> bool:
         return now >= self.closed_until
@@ -45,8 +49,10 @@ class CircuitBreaker:
         failed = replace(self, failures=failures, at=now)
         if failures < FAILURES_TO_OPEN and not self.on_trial:
             return failed
-        open_seconds = backoff_delay(self.rests, FIRST_OPEN_SECONDS, MAX_OPEN_SECONDS)
-        return replace(failed, rests=self.rests + 1, closed_until=now + open_seconds, on_trial=True)
+        if self.on_trial and now < self.open_until:  # or a burst of failures would reach the longest period at once
+            return replace(failed, closed_until=self.open_until)
+        open_until = now + backoff_delay(self.rests, FIRST_OPEN_SECONDS, MAX_OPEN_SECONDS)
+        return replace(failed, rests=self.rests + 1, closed_until=open_until, on_trial=True, open_until=open_until)
 
     def sent(self, now: float) -> CircuitBreaker:
         """Record a dispatch; after an open period it is the trial."""

@@ -50,20 +50,20 @@ class CircuitBreakers:
         self._table.set_breaker(launch, self._breaker_of(launch).sent(self._table.now()))
 
     def first_token(self, launch: str) -> None:
-        breaker = self._breaker_of(launch)
-        self._table.set_breaker(launch, breaker.after_first_token())
-        if breaker.on_trial:
-            self._end_open_periods()
-
-    def _end_open_periods(self) -> None:
-        """Workers often fail for the same cause. The first to recover must not get all the requests that waited."""
-        now = self._table.now()
-        for launch, health in self._table.health().items():
-            self._table.set_breaker(launch, health.breaker.end_open_period(now))
+        self._close(launch, self._breaker_of(launch).after_first_token())
 
     def succeeded(self, launch: str) -> None:
         """Reset the breaker after a complete response."""
-        self._table.set_breaker(launch, HEALTHY.breaker)
+        self._close(launch, HEALTHY.breaker)
+
+    def _close(self, launch: str, breaker: CircuitBreaker) -> None:
+        """Workers often fail for the same cause. The first to recover must not get all the requests that waited."""
+        was_open = self._breaker_of(launch).on_trial
+        self._table.set_breaker(launch, breaker)
+        if was_open:
+            now = self._table.now()
+            for other, health in self._table.health().items():
+                self._table.set_breaker(other, health.breaker.end_open_period(now))
 
     def stats(self) -> dict[str, int]:
         """Return how many times in a row each circuit has opened."""

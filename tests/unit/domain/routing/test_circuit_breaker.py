@@ -48,6 +48,14 @@ def test_one_trial_request_after_open_period() -> None:
     assert not again.allows(110.05 + 1.5 * FIRST_OPEN_SECONDS) and again.allows(110.05 + 2 * FIRST_OPEN_SECONDS)
 
 
+def test_failures_within_an_open_period_do_not_lengthen_it() -> None:
+    breaker = broken(FAILURES_TO_OPEN)
+    for tenths in range(1, 9):
+        now = 102.0 + tenths / 10
+        breaker = breaker.sent(now).failed(now)
+    assert not breaker.allows(102.9) and breaker.allows(102.0 + FIRST_OPEN_SECONDS)
+
+
 def test_open_period_doubles_up_to_maximum() -> None:
     breaker = broken(FAILURES_TO_OPEN)
     now = 200.0
