@@ -197,7 +197,7 @@ async def test_nospace_the_dead_endpoint_still_leaves(tmp_path: Path, monkeypatc
             for n in range(filled):
                 await cluster.store.txn((), (Delete(f"filler/{n}"),))
             admin = EtcdAdmin(cluster.store)
-            await cluster.store.compact((await cluster.store.status()).revision)
+            await cluster.store.compact((await cluster.store.status()).revision, physical=True, timeout=60)
             await defragment(cluster.store)
             for alarm in await admin.alarms():
                 await disarm(cluster.store, alarm)
