@@ -188,8 +188,9 @@ async def test_poison_copies_fail_together(tmp_path):
 async def test_suspect_waits_for_the_second_group(tmp_path):
     """The launch takes longer than a stream would look for a worker."""
     async with one_group(tmp_path, "--sim-poison-token", str(POISON), groups=("a", "b"), delay=45) as cluster:
-        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), group="a", timeout=450)
-        assert guilty.error["type"] == "poison"
+        request = body(prompt=[5, POISON, 6])
+        assert (await watch(cluster.url, request, group="a")).error["type"] == "unavailable"
+        assert (await watch(cluster.url, request, timeout=450)).error["type"] == "poison"
         assert [notice.group for notice in await cluster.faults()] == ["a", "a"]
 
 

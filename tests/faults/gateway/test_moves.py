@@ -319,6 +319,8 @@ async def test_a_pair_is_prepared_through_its_prefill_worker(tmp_path):
 
 async def test_a_long_prompt_whose_slices_crash_engines_is_found(tmp_path):
     async with moving(tmp_path, "--sim-poison-token=79") as moves:
-        seen = await watch(moves.cluster.url, body([79, *new_prompt()]))
-        assert seen.error["type"] == "poison"
+        request = body([79, *new_prompt()])
+        for error_type in ("unavailable", "poison"):
+            await moves.cluster.healthy("a", "b")
+            assert (await watch(moves.cluster.url, request)).error["type"] == error_type
         assert len(await moves.cluster.faults()) == 2

@@ -64,6 +64,15 @@ async def list_refused(cluster):
     return [record for kv in listing.kvs if (record := decode(PoisonRecord, kv.value)).is_refused]
 
 
+async def send_with_retries(url, request, group=None):
+    """Return the type of the last error, if any. The client gives up when the request is refused."""
+    while True:
+        error = (await watch(url, request, group=group, timeout=300)).error
+        if error is None or "is refused" in error["message"] or not error["retryable"]:
+            return error and error["type"]
+        await asyncio.sleep(0.5)
+
+
 async def wait_for_crashes(cluster, count):
     async def has_crashed():
         return len(await cluster.faults()) >= count
@@ -131,11 +140,12 @@ async def test_poison_that_is_sent_once_costs_a_busy_pool_one_engine(tmp_path):
 
 
 @pytest.mark.simulated
-async def test_several_choices_crash_no_more_engines_than_one(tmp_path):
+@pytest.mark.parametrize("choices", [1, 4])
+async def test_poison_that_is_sent_once_costs_an_idle_pool_one_engine(tmp_path, choices):
     async with running(tmp_path, ("a", "b", "c"), tp=1, sim=SIM) as cluster:
-        await post(cluster.url, "/v1/completions", {"model": "tiny", "prompt": [5, POISON, 6], "n": 4})
+        await post(cluster.url, "/v1/completions", {"model": "tiny", "prompt": [5, POISON, 6], "n": choices})
         assert (await watch(cluster.url, body(tokens=4))).error is None
-        assert len(await cluster.faults()) == 2
+        assert len(await cluster.faults()) == 1
 
 
 @pytest.mark.simulated
@@ -182,27 +192,22 @@ async def test_innocent_requests_of_a_crash_are_served(tmp_path):
     """All of them are in their prefill beside the poison request."""
     async with running(tmp_path, tp=1, sim=(*SIM, "--sim-prefill-rate", "500")) as cluster:
         requests = [body(prompt=[20 + number] * 300, tokens=20) for number in range(5)]
-        innocent = asyncio.gather(*(watch(cluster.url, request, group="a", timeout=200) for request in requests))
-        guilty = await watch(cluster.url, BAD_REQUEST, group="a", timeout=200)
-        assert guilty.error["type"] == "poison"
-        assert [seen.error for seen in await innocent] == [None] * 5
+        innocent = asyncio.gather(*(send_with_retries(cluster.url, request, "a") for request in requests))
+        assert await send_with_retries(cluster.url, BAD_REQUEST, "a") == "poison"
+        assert await innocent == [None] * 5
         assert [notice.group for notice in await cluster.faults()] == ["a", "a"]
 
 
 @pytest.mark.simulated
-async def test_suspects_of_two_gateways_do_not_start_together(tmp_path):
-    """Both wait for the same load. In one more crash together, both would be refused."""
-
-    async def send(url, request):
-        seen = await watch(url, request, group="a", timeout=300)
-        return seen.error and seen.error["type"]
-
+@pytest.mark.parametrize("groups", ["a", "ab", "abc"])
+async def test_suspects_of_two_gateways_do_not_start_together(tmp_path, groups):
+    """Their clients retry at the same moment. In one more crash together, both would be refused."""
     sim = (*SIM, "--sim-prefill-rate=500", "--sim-load-seconds=10")
-    async with running(tmp_path, tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
+    async with running(tmp_path, tuple(groups), tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
         other_url, _ = await cluster.spawn_gateway("gw2", "gw2")
         await asyncio.sleep(5)
-        innocent = send(other_url, body(prompt=[20] * 300, tokens=20))
-        guilty = send(cluster.url, body(prompt=[21] * 300 + [POISON]))
+        innocent = send_with_retries(other_url, body(prompt=[20] * 300, tokens=20), "a")
+        guilty = send_with_retries(cluster.url, body(prompt=[21] * 300 + [POISON]), "a")
         assert await asyncio.gather(innocent, guilty) == [None, "poison"]
         assert "stream.suspected" in cluster.log("gw2") and len(await cluster.faults()) == 2
 
@@ -210,24 +215,26 @@ async def test_suspects_of_two_gateways_do_not_start_together(tmp_path):
 @pytest.mark.simulated
 async def test_suspect_that_finishes_leaves_no_record(tmp_path):
     async with running(tmp_path, tp=1, sim=("--sim-prefill-rate", "100")) as cluster:
-        stream = asyncio.create_task(watch(cluster.url, body(prompt=[5] * 100, tokens=20), group="a"))
+        client = asyncio.create_task(send_with_retries(cluster.url, body(prompt=[5] * 100, tokens=20), "a"))
         await asyncio.sleep(0.5)
         (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
-        assert (await stream).error is None
+        assert await client is None
         assert "stream.suspected" in cluster.log("gateway")
         await asyncio.sleep(1)
         assert not (await cluster.store.range(cluster.keys.poison_requests)).kvs
 
 
 @pytest.mark.simulated
-async def test_embedding_request_outlasts_a_crash(tmp_path):
+async def test_embedding_request_is_served_when_it_is_sent_again(tmp_path):
     async with running(tmp_path, tp=1, sim=("--is-embedding", "--sim-prefill-rate", "100")) as cluster:
         request = {"model": "tiny", "input": [5] * 100}
         answer = asyncio.create_task(post(cluster.url, "/v1/embeddings", request, {"x-infctl-group": "a"}))
         await asyncio.sleep(0.5)
         (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
-        assert (await answer).status_code == 200
+        assert (await answer).status_code == 503
         assert "stream.suspected" in cluster.log("gateway")
+        await cluster.healthy("a", "b")
+        assert (await post(cluster.url, "/v1/embeddings", request)).status_code == 200
 
 
 @pytest.mark.simulated
@@ -254,7 +261,7 @@ async def test_only_a_crash_is_blamed_on_a_request_while_the_daemon_was_down(tmp
         rank.send_signal(number)
         await asyncio.sleep(1)
         cluster.start_daemon()
-        assert (await starting).error is None, "the other group is idle"
+        assert ((await starting).error is None) == (number == signal.SIGKILL)
         (fault,) = await cluster.faults()
         assert "while the daemon was down" in fault.evidence
         assert ("stream.suspected" in cluster.log("gateway")) == (number == signal.SIGSEGV)

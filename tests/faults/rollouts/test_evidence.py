@@ -169,7 +169,7 @@ async def test_poison_prompts_do_not_revert_a_rollout(operator):
     operator.template["maxQueued"] = 65
     await operator.roll_out()
     async with traffic(operator, body(tokens=3), every=0.5):
-        for expected in ("unavailable", "poison", "poison"):  # a busy pool leaves the second try to the client
+        for expected in ("unavailable", "poison", "poison"):
             response = await watch(operator.cluster.url, body([5, POISON, 6]), timeout=200)
             assert response.error["type"] == expected
             await operator.until(lambda ready: len(ready) >= 2, "the engines are back")

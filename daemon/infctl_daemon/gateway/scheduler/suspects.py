@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import structlog
 
@@ -25,6 +24,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
 START_SECONDS = MAX_WAIT_SECONDS / 12  # one such prefill, so that a suspect has crashed or passed before the next
+START_TIMES = 4  # few crashes have more suspects, and none then waits for 10 s for rivals whose clients have left
 BARRED = "it may have crashed an engine, so it does not go to the last ready group"
 NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
 
@@ -45,7 +45,6 @@ class Suspects(StreamObserver):
     evidence: WeakKeyDictionary[Stream, Suspect] = field(default_factory=WeakKeyDictionary)
     _last_sent: dict[str, Stream] = field(default_factory=dict)  # by model
     _waiting_since: dict[Stream, float] = field(default_factory=dict)
-    _awaited_group: WeakSet[Stream] = field(default_factory=WeakSet)
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -106,17 +105,8 @@ class Suspects(StreamObserver):
 
     def _may_replay(self, stream: Stream) -> bool:
         """Its client may never send it again, and then a replay is the only cause of a second crash."""
-        if not self._has_several_groups(stream):
-            return False
-        suspect = self.evidence[stream]
-        if stream.tokens or suspect.is_one_of_many:  # a retry would lose its output, or the load is a likelier cause
-            return True
-        load = Counter(self.table.cluster_load.load)
-        load[stream.state.launch] -= 1  # if the notice was late, it has been sent again already
-        return any(load[launch] <= 0 for launch in self._list_ready(stream).difference(suspect.launches))
-
-    def _list_ready(self, stream: Stream) -> set[str]:
-        return {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
+        would_lose_output = bool(stream.tokens)
+        return self._has_several_groups(stream) and (would_lose_output or self.evidence[stream].is_one_of_many)
 
     # routing
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
@@ -162,15 +152,13 @@ class Suspects(StreamObserver):
         return now - self._waiting_since.setdefault(stream, now) < seconds
 
     def _choose_delay(self, stream: Stream) -> float:
-        """Other gateways' suspects wait for the same group. Without a delay, all would start when it is ready."""
+        """Other gateways' suspects are sent again at the same moment, or wait for the same group."""
         if self.table.cluster_load.peer_load.gateways <= 1 or self.evidence[stream].is_one_of_many:
             return 0.0
-        if self._list_ready(stream).issubset(self.find_barred_launches(stream)):
-            self._awaited_group.add(stream)
-            return 0.0  # it begins when there is one
-        if stream not in self._awaited_group:
-            return 0.0  # the stored suspects' clients may be long gone
-        return min(MAX_WAIT_SECONDS, START_SECONDS * self.history.count_rivals_ahead(stream))
+        ready = {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
+        if ready.issubset(self.find_barred_launches(stream)):
+            return 0.0  # the delay begins when it has a group
+        return START_SECONDS * (self.history.count_rivals_ahead(stream) % START_TIMES)
 
     def _is_starting(self, stream: Stream) -> bool:
         return self.is_suspected(stream) and (stream.attempt is not None or stream.preparation is not None)

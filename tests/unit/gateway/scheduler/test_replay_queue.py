@@ -162,7 +162,7 @@ async def test_crash_before_the_response_is_blamed(kind) -> None:
         FailureDetector.attempt_failed(detector, Mock(stream=stream, epoch=E2), launch, kind, "gone")
         gateway.end_launch(launch)
     (_, first), (_, second) = gateway.events
-    assert isinstance(first, ev.LaunchLost) and second.is_proven
+    assert (first.is_proven, second.is_proven) == (False, True)
 
 
 async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
