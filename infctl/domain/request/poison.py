@@ -2,7 +2,8 @@
 
 A request gets a mark each time that it is a likely cause. With one it is a suspect, and with two it is refused.
 
-Invariant: a request that crashes engines in its prefill is refused after two crashes, and any other after four.
+Invariants: a request that crashes engines in its prefill is refused after two crashes, and any other after four. No
+stream is replayed after its second crash.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass, replace
 
 MARKS_FOR_REFUSAL = 2
 PROOF_TOKENS = 8  # a replay goes on where the crash was, so a crash that its content causes recurs within a few steps
-UNLUCKY_CRASHES = 2  # a long answer may be in so many by chance
+UNLUCKY_CRASHES = 2  # an innocent request may follow a poison one through so many
 MAX_LAUNCHES = 16  # by then the refusal has reached its longest
 MAX_RIVALS = 7  # if more requests start at once, their number is a likelier cause than one of them
 DOUBTFUL_REFUSAL_SECONDS = 600.0  # one load of a large model; it may hit an innocent request
@@ -36,6 +37,11 @@ class Suspect:
     @property
     def is_one_of_many(self) -> bool:
         return self.rivals > MAX_RIVALS
+
+    @property
+    def has_recurred(self) -> bool:
+        """Two crashes under one request are rarely chance, and a replay may cost a third engine."""
+        return len(self.launches) > 1
 
     def has_passed(self, tokens: int) -> bool:
         """Check whether an answer of this length has got past the place of the last crash."""

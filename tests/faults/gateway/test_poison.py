@@ -182,9 +182,24 @@ async def test_suspect_is_not_sent_to_the_last_group_while_etcd_is_down(tmp_path
 async def test_request_that_crashes_engines_late_in_its_answer_is_bounded(tmp_path):
     async with running(tmp_path, ("a", "b", "c"), tp=1, sim=(*SIM, "--sim-poison-after", "100")) as cluster:
         request = body(prompt=[5, POISON, 6], tokens=1000)
-        for _ in range(3):
-            assert (await watch(cluster.url, request, timeout=200)).error["type"] == "poison"
-        assert len(await cluster.faults()) == 4
+        for error_type, crashes in (("unavailable", 2), ("unavailable", 3), ("poison", 4), ("poison", 4)):
+            assert (await watch(cluster.url, request, timeout=200)).error["type"] == error_type
+            await cluster.healthy("a", "b", "c")
+            assert len(await cluster.faults()) == crashes
+
+
+@pytest.mark.simulated
+async def test_retry_of_a_stream_that_two_crashes_have_ended_is_served_by_the_last_group(tmp_path):
+    async with running(tmp_path, ("a", "b", "c"), tp=1, sim=(*SIM, "--sim-load-seconds=30")) as cluster:
+        request = body(tokens=200)
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, request, seen, group="a"))
+        for tokens in (20, 100):
+            await until(lambda tokens=tokens: len(seen.ids) >= tokens, 30, "it decodes")
+            record = await cluster.stream(seen.stream)
+            (await cluster.rank(record.group, 0)).send_signal(signal.SIGSEGV)
+        assert (await stream).error["retryable"]
+        assert (await watch(cluster.url, request)).error is None
 
 
 @pytest.mark.simulated

@@ -68,7 +68,7 @@ class Suspects(StreamObserver):
 
     # crashes
     def on_crash(self, launch: str, group: str, generated: Mapping[Stream, int]) -> list[Stream]:
-        """Add a crash to the streams that had `generated` so many tokens there. Return the likely causes."""
+        """Add a crash to the streams that had `generated` so many tokens there. Return those to `judge`."""
         for stream, count in generated.items():
             before = self._refresh(stream, launch)
             self.evidence[stream] = add_crash(before, launch, group, generated=count, tokens=len(stream.tokens))
@@ -85,7 +85,9 @@ class Suspects(StreamObserver):
                 self.evidence[stream] = replace(self.evidence[stream], rivals=rivals)
             self.history.remember(stream, self.evidence[stream])
             _log_suspect(stream, self.evidence[stream])
-        return likely_causes
+        if refused:
+            return refused
+        return [stream for stream in generated if self.evidence[stream].marks or self.evidence[stream].has_recurred]
 
     def on_hang(self, stream: Stream, launch: str) -> None:
         """Mark a stream that fails for a stall, so that sending it again cannot hang one engine after another."""
@@ -99,7 +101,8 @@ class Suspects(StreamObserver):
             log.error("stream.poison", stream=stream.id, why=why)
         if (refusal := self.find_refusal(stream)) is not None:
             return ev.Condemned(f"{why}; {refusal.why}", refusal.is_proven)
-        if self.is_suspected(stream) and not self._may_replay(stream):
+        has_recurred = self.evidence.get(stream, UNMARKED).has_recurred
+        if has_recurred or (self.is_suspected(stream) and not self._may_replay(stream)):
             return ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
         return None
 
