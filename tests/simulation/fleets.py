@@ -17,6 +17,7 @@ import psutil
 
 from infctl.adapters.free_port import free_port, free_ports
 from infctl.client.serve.plan import LOAD_DEADLINE
+from infctl.ports.store import Delete
 from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.sim.model import write_model
@@ -29,6 +30,7 @@ from tests.soak.faults import ETCD
 from tests.support.clusters.cluster import Cluster
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.store.etcd import BINARIES, live_etcd
+from tests.support.store.valkey import running_valkey
 
 MODEL = "model"
 BROKEN_FILE = "broken"  # no engine starts while it exists
@@ -58,6 +60,7 @@ class Fleet(contextlib.AsyncExitStack):
         self.has_pairs = False  # each replica is then a prefill and a decode group; only under infctl
         self.max_engines = MAX_ENGINES
         self.gpus: Gpus | None = None
+        self.has_valkey = False  # only under infctl, on real processes
         self.folder = folder
         self.replicas = replicas
         self._engine_args = [*engine_args, "--sim-fail-start-if", str(folder / BROKEN_FILE)]
@@ -92,6 +95,9 @@ class Fleet(contextlib.AsyncExitStack):
         pass
 
     async def change_pool(self, **spec) -> None:
+        pass
+
+    async def forget_known_answer(self) -> None:
         pass
 
     def add_spare_host(self) -> None:
@@ -137,6 +143,9 @@ class Fleet(contextlib.AsyncExitStack):
     async def freeze_store(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    async def freeze_valkey(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
     async def lose_history(self, seconds: float) -> None:
         """Take a snapshot of the store now, and restore it after `seconds`. Only in the simulation."""
         await asyncio.sleep(seconds)
@@ -154,6 +163,8 @@ class Infctl(Fleet):
         self.cluster = Cluster(self.folder, store, record=False)
         self.push_async_callback(self.cluster.close)
         self.cluster.gateway_flags = self.gateway_flags
+        if self.has_valkey:
+            await self._start_valkey()
         self._hosts = 0
         self._add_hosts(self.replicas)
         self._port = free_port()
@@ -175,6 +186,13 @@ class Infctl(Fleet):
         self._spec |= {"prefill": role, "decode": role} if self.has_pairs else role
         await self.change_pool(**self.pool)
 
+    async def _start_valkey(self) -> None:
+        self._valkey = await self.enter_async_context(running_valkey(self.folder / "valkey"))
+        config = self.folder / "gateway.yaml"
+        config.write_text(json.dumps({"requestStore": self._valkey.settings}))
+        self.cluster.gateway_flags = ["--config", str(config)]
+        self.cluster.env |= self._valkey.env
+
     def _add_hosts(self, total: int) -> None:
         while self._hosts < total:
             self._start_daemon(self._hosts)
@@ -193,7 +211,11 @@ class Infctl(Fleet):
         await self.apply_pool(MODEL)
 
     async def roll_out(self, *flags: str) -> None:
-        await self.change_pool(template=self._spec["template"] | {"engineArgs": [*self._engine_args, *flags]})
+        changes = self.template | {"engineArgs": [*self._engine_args, *flags]}
+        await self.change_pool(template=self._spec["template"] | changes)
+
+    async def forget_known_answer(self) -> None:
+        await self.cluster.store.txn([], [Delete(self.cluster.keys.pool_answer(MODEL))])
 
     async def apply_pool(self, name: str, **differences) -> None:
         """Only infctl has a second pool. It is like the first, apart from these differences."""
@@ -263,6 +285,12 @@ class Infctl(Fleet):
         self.cluster.etcd.freeze()
         await asyncio.sleep(seconds)
         self.cluster.etcd.thaw()
+
+    async def freeze_valkey(self, seconds: float) -> None:
+        (server,) = self._valkey.servers
+        server.process.send_signal(signal.SIGSTOP)
+        await asyncio.sleep(seconds)
+        server.process.send_signal(signal.SIGCONT)
 
     async def lose_history(self, seconds: float) -> None:
         snapshot = etcd.take_snapshot()

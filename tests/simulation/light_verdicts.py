@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shutil
 import signal
 import sys
 from collections.abc import Callable
@@ -13,12 +14,17 @@ from functools import partial
 
 import aiohttp
 
+from infctl.domain.errors import StartFailed
 from infctl.domain.gpu.findings.app_rules import BURST_SECONDS
 from infctl.domain.operations.planner import sleep
 from infctl_daemon.engine import warmup
 from infctl_daemon.engine.sim import tree
+from infctl_daemon.engine.sim.ranks import scheduler
+from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
 from infctl_daemon.gateway.health.pair_canary import PairCanary
 from infctl_daemon.node.groups import executor
+from infctl_daemon.node.launch import hub
+from infctl_daemon.node.launch.hub_child import HubReport
 from infctl_daemon.proc import tree as process_tree
 from tests.simulation.agents import Agents
 from tests.simulation.fleets import MODEL, Fleet
@@ -26,7 +32,7 @@ from tests.simulation.gpus import Gpus
 from tests.simulation.scenario import Scenario
 from tests.simulation.system import kernel, loop
 from tests.simulation.system.kernel import Process
-from tests.simulation.verdicts import AGENTS_PER_REPLICA, LOAD_SECONDS, SECONDS, SHORT_SECONDS
+from tests.simulation.verdicts import AGENTS_PER_REPLICA, LOAD_SECONDS, POISON, SECONDS, SHORT_SECONDS, send_poison
 from tests.support.engines.engine_env import ENGINE_ENV
 
 ONE_LOAD_SECONDS = 900  # a fault of some minutes, a load, and some work after it
@@ -88,6 +94,22 @@ async def _roll_out_failing_starts(seconds: float, fleet: Fleet) -> None:
     await asyncio.gather(crashes, fleet.roll_out(*_NEW_FLAGS))
 
 
+async def _roll_out_without_hub(seconds: float, fleet: Fleet) -> None:
+    """The new template needs a download, which fails for so long. Under the control, the engine's own start fails."""
+    snapshot = shutil.copytree(fleet.folder / MODEL, fleet.folder / ("0" * 40))
+    back_at = kernel.now + seconds
+
+    async def download(*_) -> HubReport:
+        await asyncio.sleep(1)
+        if kernel.now < back_at:
+            raise StartFailed("the hub does not answer")
+        return HubReport(snapshot=str(snapshot))
+
+    hub._run_job = download
+    fleet.template["modelPath"] = "acme/model"
+    await _roll_out_failing_starts(seconds, fleet)
+
+
 async def _roll_out_without_two_daemons(fleet: Fleet, *, are_hosts_dead: bool) -> None:
     """They are the last two, because the control's operator begins with the first host."""
     numbers = range(fleet.replicas)[-2:]
@@ -138,6 +160,27 @@ async def _add_replica_before_its_host(fleet: Fleet) -> None:
     await fleet.change_pool(replicas=fleet.replicas + 1)
     await asyncio.sleep(180)
     await fleet.add_engines(1)
+
+
+# Canaries
+
+
+async def _start_beside_wrong_host(fleet: Fleet, *, is_first: bool) -> None:
+    """All engines load as in a first deployment. Those of one host answer wrongly, with plausible probabilities."""
+    TokenFault.mode_at = lambda _, dp_rank, position: "flat" if position else "weights"  # the canary has one token
+    decode = scheduler.decode_step
+
+    def decode_wrongly(batch, steps, fault, drafts):
+        return decode(
+            batch, steps, TokenFault("weights") if _is_on_first_host(kernel.current.process) else fault, drafts
+        )
+
+    numbers = range(fleet.replicas)
+    for number in numbers if is_first else reversed(numbers):
+        await fleet.kill_engine(number)
+        await asyncio.sleep(10)
+    scheduler.decode_step = decode_wrongly
+    await fleet.forget_known_answer()
 
 
 # GPUs
@@ -377,6 +420,8 @@ _SCENARIOS = {
     "light-no-fault": _make(lambda _: asyncio.sleep(0), SHORT_SECONDS),
     "bad-rollout": _make(partial(_roll_out_failing_starts, SECONDS)),
     "unlucky-rollout": _make(partial(_roll_out_failing_starts, 240)),
+    "long-hub-outage": _make(partial(_roll_out_without_hub, SECONDS)),
+    "short-hub-outage": _make(partial(_roll_out_without_hub, 240)),
     "rollout-lost-daemons": _make(partial(_roll_out_without_two_daemons, are_hosts_dead=False)),
     "rollout-lost-hosts": _make(partial(_roll_out_without_two_daemons, are_hosts_dead=True)),
     "crashing-warm-up": _make(_roll_out_crashing_warm_up, TWO_LOADS_SECONDS),
@@ -384,6 +429,8 @@ _SCENARIOS = {
     "bad-host": _make(_break_host),
     "repaired-host": _make(_break_host_and_then_need_it),
     "late-host": _make(_add_replica_before_its_host),
+    "wrong-last-vote": _make(partial(_start_beside_wrong_host, is_first=False), 3600),
+    "wrong-first-vote": _make(partial(_start_beside_wrong_host, is_first=True), 3600),
     "xid-hang": _make_on_gpus(_hang_after_xid),
     "foreign-xids": _make_on_gpus(_log_foreign_xids, SHORT_SECONDS),
     "bad-gpu": _make_on_gpus(_break_gpu),
@@ -415,6 +462,8 @@ _SCENARIOS = {
 _MIN_REPLICAS = {
     "rollout-lost-daemons": 4,
     "rollout-lost-hosts": 4,
+    "wrong-last-vote": 2,
+    "wrong-first-vote": 2,
     "wrong-receipts": 2,
     "brief-wrong-receipts": 2,
     "failing-targets": 4,
@@ -427,4 +476,14 @@ LIGHT_SCENARIOS = {
     for name, scenario in _SCENARIOS.items()
     for replicas in (1, 2, 4)
     if replicas >= _MIN_REPLICAS.get(name, 1)
+}
+# The pool is almost idle until the poison request comes, and then all other agents start.
+LIGHT_SCENARIOS |= {
+    f"poison-before-load-{replicas}": replace(
+        _make(send_poison, TWO_LOADS_SECONDS, agents=replace(_AGENTS, count=1)),
+        replicas=replicas,
+        late_agents=AGENTS_PER_REPLICA * replicas - 1,
+        engine_args=(*_COSTS, "--sim-poison-token", str(POISON)),
+    )
+    for replicas in (1, 2, 4)
 }

@@ -66,6 +66,7 @@ class Scenario:
     cache_tokens: float = math.inf
     pool: Mapping[str, object] = field(default_factory=dict)
     can_be_real: bool = True  # real processes share one network, one clock and one history
+    must_be_real: bool = False  # the simulation has no Valkey
     must_recover: bool = True  # to all its capacity, after the measurement
     sample_seconds: float = POLL_SECONDS
     set_up: Sequence[Callable[[Fleet], None]] = ()

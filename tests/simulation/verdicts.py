@@ -32,7 +32,7 @@ _AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=480, max_s
 _COSTS = ("--sim-decode-seconds", "0.00625", "--sim-decode-seconds-each", "0.0125", "--sim-poison-token", str(POISON))
 
 
-async def _send_poison(fleet: Fleet, *, tries: int = 1) -> None:
+async def send_poison(fleet: Fleet, *, tries: int = 1) -> None:
     """The client waits through a load, and tries again after every error."""
     async with asyncio.timeout(SECONDS), aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http:
         for _ in range(tries):
@@ -42,7 +42,7 @@ async def _send_poison(fleet: Fleet, *, tries: int = 1) -> None:
 
 async def _resend_poison(fleet: Fleet) -> None:
     try:
-        await _send_poison(fleet, tries=SECONDS)
+        await send_poison(fleet, tries=SECONDS)
     except TimeoutError:
         return
 
@@ -110,11 +110,28 @@ def _make(faults, seconds=SECONDS, **fields) -> Scenario:
     return Scenario(faults, seconds=seconds, load_seconds=LOAD_SECONDS, can_be_real=False, **fields)
 
 
+def _use_valkey(fleet: Fleet) -> None:
+    fleet.has_valkey = True
+
+
+def _make_valkey_outage(seconds: float) -> Scenario:
+    """No engine has to load, and the time is real, so it is short."""
+    return Scenario(
+        lambda fleet: fleet.freeze_valkey(seconds),
+        seconds=120,
+        load_seconds=0,
+        can_be_real=False,
+        must_be_real=True,
+        set_up=(_use_valkey,),
+    )
+
+
 _SCENARIOS = {
     "no-fault": _make(lambda _: asyncio.sleep(0), SHORT_SECONDS),
     "poison-resent": _make(_resend_poison),
-    "poison-once": _make(_send_poison),
+    "poison-once": _make(send_poison),
     "late-poison": _make(_resend_poison, engine_args=("--sim-poison-after", "30")),
+    "late-poison-once": _make(send_poison, engine_args=("--sim-poison-after", "30")),
     "innocent-suspects": _make(_crash_beside_new_requests),
     "overload": _make(
         lambda _: asyncio.sleep(0), engine_args=("--sim-crash-above-running", "9"), late_agents=8, seconds=LONG_SECONDS
@@ -137,6 +154,8 @@ _SCENARIOS = {
     "cut-daemon": _make(lambda fleet: fleet.cut_daemon(0, 300), SHORT_SECONDS),
     "long-store-outage": _make(lambda fleet: fleet.freeze_store(300), SHORT_SECONDS),
     "crash-without-store": _make(_kill_without_store),
+    "long-valkey-outage": _make_valkey_outage(90),
+    "short-valkey-outage": _make_valkey_outage(5),
 }
 VERDICT_SCENARIOS = {
     f"{name}-{replicas}": replace(
