@@ -9,7 +9,7 @@ from functools import partial
 
 from msgspec import structs
 
-from infctl.domain.ids import FIRST, Epoch
+from infctl.domain.ids import FIRST, Epoch, request_of
 from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Role, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
@@ -18,6 +18,7 @@ from infctl.domain.routing.conversations import is_costly
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import estimate_costs
+from infctl.domain.routing.policies.session import by_session
 from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, compatible, pick
 from infctl.domain.value import replace
 from infctl.store.records.cluster import EndpointRecord
@@ -287,6 +288,9 @@ class Router:
         workers = self._table.candidates()
         if self._table.trials and not recovering:
             policy = partial(self._share_with_new_groups, stream, policy)
+        if is_searching and stream.tokens and (request_id := request_of(stream.id)):
+            # The choices of a prompt stay together. Spread out, each could crash an engine of its own.
+            policy = partial(by_session, stream.caller.options.session or f"{request_id} {stream.job.prompt_tokens}")
         about_prompt = stream.job.wants_prompt_logprobs and not stream.tokens  # pairs cannot give them
         eligible = workers.undivided(requirements.model) if about_prompt and not pin else workers
         find_route = partial(
