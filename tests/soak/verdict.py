@@ -235,7 +235,7 @@ ALLOWANCES = (
         "likely cause of a crash",
         ("unavailable",),
         "concepts/crashes.md",
-        "Otherwise it fails with `unavailable` after 30 s, and a retry at once.",
+        "Otherwise it fails with `unavailable` after 30 s, and further retries fail at once.",
         _may_have_crashed_an_engine,
         share=0.02,
     ),

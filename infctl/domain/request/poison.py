@@ -3,7 +3,7 @@
 A request gets a mark each time that it is a likely cause. With one it is a suspect, and with two it is refused.
 
 Invariants: a request that crashes engines in its prefill is refused after two crashes, and any other after four. No
-stream is replayed after its second crash.
+stream is replayed after a second crash that nothing else explains.
 """
 
 from __future__ import annotations

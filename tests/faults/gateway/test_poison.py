@@ -189,6 +189,14 @@ async def test_request_that_crashes_engines_late_in_its_answer_is_bounded(tmp_pa
 
 
 @pytest.mark.simulated
+async def test_choices_that_crash_engines_late_cost_no_more_than_one_does(tmp_path):
+    async with running(tmp_path, tuple("abcd"), tp=1, sim=(*SIM, "--sim-poison-after=50")) as cluster:
+        await post(cluster.url, "/v1/completions", body([5, POISON, 6], 500, n=3))
+        await cluster.healthy(*"abcd")
+        assert len(await cluster.faults()) == 2
+
+
+@pytest.mark.simulated
 async def test_retry_of_a_stream_that_two_crashes_have_ended_is_served_by_the_last_group(tmp_path):
     async with running(tmp_path, ("a", "b", "c"), tp=1, sim=(*SIM, "--sim-load-seconds=30")) as cluster:
         request = body(tokens=200)
@@ -225,6 +233,53 @@ async def test_suspects_of_two_gateways_do_not_start_together(tmp_path, groups):
         guilty = send_with_retries(cluster.url, body(prompt=[21] * 300 + [POISON]), "a")
         assert await asyncio.gather(innocent, guilty) == [None, "poison"]
         assert "stream.suspected" in cluster.log("gw2") and len(await cluster.faults()) == 2
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize(("count", "tokens", "first_id"), [(3, 900, 40), (6, 300, 20)])
+async def test_more_suspects_of_two_gateways_start_apart(tmp_path, count, tokens, first_id):
+    """The prompts decide their order. One that is cleared must not move the others' starts together."""
+    sim = (*SIM, "--sim-prefill-rate=500", "--sim-load-seconds=10")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
+        urls = cluster.url, (await cluster.spawn_gateway("gw2", "gw2"))[0]
+        await asyncio.sleep(5)
+        prompts = [[first_id + number] * tokens for number in range(count)]
+        prompts[-1].append(POISON)
+        clients = (send_with_retries(urls[number % 2], body(prompt, 20), "a") for number, prompt in enumerate(prompts))
+        assert await asyncio.gather(*clients) == [None] * (count - 1) + ["poison"]
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize(("count", "is_replayed"), [(6, False), (10, True)])
+async def test_only_a_burst_is_replayed(tmp_path, count, is_replayed):
+    """The second gateway has a single request of it."""
+    async with running(tmp_path, tuple("abc"), tp=1, sim=("--sim-prefill-rate=500",)) as cluster:
+        urls = [(await cluster.spawn_gateway("gw2", "gw2"))[0], *[cluster.url] * (count - 1)]
+        await asyncio.sleep(5)
+        requests = (watch(url, body([20 + number] * 300, 10), group="a") for number, url in enumerate(urls))
+        answers = asyncio.gather(*requests)
+        await asyncio.sleep(0.3)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert [seen.error is None for seen in await answers] == [is_replayed] * count
+
+
+@pytest.mark.simulated
+async def test_batch_is_no_burst(tmp_path):
+    async with running(tmp_path, tuple("abc"), tp=1, sim=(*SIM, "--sim-prefill-rate=500")) as cluster:
+        prompts = [[5, POISON, 6], *([20 + number] * 300 for number in range(26))]
+        await post(cluster.url, "/v1/completions", {"model": "tiny", "prompt": prompts})
+        await asyncio.sleep(30)
+        assert len(await cluster.faults()) == 1
+
+
+@pytest.mark.simulated
+async def test_crash_in_the_first_decode_step_is_not_replayed(tmp_path):
+    async with running(tmp_path, tuple("abc"), tp=1, sim=("--sim-decode-seconds=0.5",)) as cluster:
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, body(tokens=20), seen, group="a"))
+        await until(lambda: seen.ids, 30, "the first token")
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert "was not sent again" in (await stream).error["message"]
 
 
 @pytest.mark.simulated

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 from msgspec.structs import replace
 
+from infctl.domain.ids import request_of
 from infctl.domain.request import events as ev
 from infctl.domain.request.poison import MARKS_FOR_REFUSAL, Suspect, choose_refusal_seconds, is_poison
 from infctl.store.records.poison import PoisonRecord
@@ -97,12 +98,21 @@ class CrashHistory:
         refused = sum(other.launches[-1:] == record.launches[-1:] for other in self._list_refused())
         return is_poison(Suspect(marks=record.marks, rivals=record.rivals), refused)
 
-    def count_rivals_ahead(self, stream: Stream) -> int:
-        """Return its place among the suspects of its last crash, in an order that all gateways share."""
+    def list_rivals(self, stream: Stream) -> list[PoisonRecord]:
+        """Return the other suspects of its last crash, at any gateway."""
         if (own := self.find(stream)) is None:
-            return 0
+            return []
         suspects = (record for record in self.verdicts.records.values() if 0 < record.marks < MARKS_FOR_REFUSAL)
-        return sum(other.launches[-1:] == own.launches[-1:] and other.digest < own.digest for other in suspects)
+        return [other for other in suspects if other.launches[-1:] == own.launches[-1:] and other is not own]
+
+    def store_rivals(self, stream: Stream) -> None:
+        """Store how many other requests got their first mark in the same crash. A batch is one request."""
+        record = self.find(stream)
+        if record is None or not 0 < record.marks < MARKS_FOR_REFUSAL:
+            return
+        requests = {request_of(other.stream) or other.stream for other in (record, *self.list_rivals(stream))}
+        if len(requests) - 1 > record.rivals:
+            self._put(replace(record, rivals=len(requests) - 1))
 
     def has_culprit(self, launch: str) -> bool:
         return any(launch in record.launches and self._stands_out(record) for record in self._list_refused())

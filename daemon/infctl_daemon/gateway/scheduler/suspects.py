@@ -24,7 +24,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
 START_SECONDS = MAX_WAIT_SECONDS / 12  # one such prefill, so that a suspect has crashed or passed before the next
-START_TIMES = 4  # few crashes have more suspects, and none then waits for 10 s for rivals whose clients have left
+MAX_DELAY_SECONDS = 3 * START_SECONDS  # few crashes have over four suspects, and their clients may have left
 BARRED = "it may have crashed an engine, so it does not go to the last ready group"
 NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
 
@@ -45,6 +45,7 @@ class Suspects(StreamObserver):
     evidence: WeakKeyDictionary[Stream, Suspect] = field(default_factory=WeakKeyDictionary)
     _last_sent: dict[str, Stream] = field(default_factory=dict)  # by model
     _waiting_since: dict[Stream, float] = field(default_factory=dict)
+    _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -73,16 +74,12 @@ class Suspects(StreamObserver):
             before = self._refresh(stream, launch)
             self.evidence[stream] = add_crash(before, launch, group, generated=count, tokens=len(stream.tokens))
             self._waiting_since.pop(stream, None)
+            self._starts_at.pop(stream, None)
         marked = [stream for stream in generated if self.evidence[stream].marks]
         refused = [stream for stream in marked if self.evidence[stream].marks >= MARKS_FOR_REFUSAL]
-        likely_causes = refused or marked
-        gateways = max(1, self.table.cluster_load.peer_load.gateways)
-        rivals = gateways * (len(set(map(self.history.digest, likely_causes))) - 1)
-        for stream in likely_causes:
+        for stream in refused or marked:
             if refused:
                 self._refused.add(stream.job.request.model, self.context.now())
-            else:
-                self.evidence[stream] = replace(self.evidence[stream], rivals=rivals)
             self.history.remember(stream, self.evidence[stream])
             _log_suspect(stream, self.evidence[stream])
         if refused:
@@ -96,6 +93,7 @@ class Suspects(StreamObserver):
 
     def judge(self, stream: Stream, why: str) -> ev.Condemned | None:
         """Return the error of a likely cause that must not go on. Other gateways' suspects must be stored by now."""
+        self.history.store_rivals(stream)
         if self.history.confirm(stream):
             self.context.counters["poison"] += 1
             log.error("stream.poison", stream=stream.id, why=why)
@@ -108,7 +106,7 @@ class Suspects(StreamObserver):
 
     def _may_replay(self, stream: Stream) -> bool:
         """Its client may never send it again, and then a replay is the only cause of a second crash."""
-        would_lose_output = bool(stream.tokens)
+        would_lose_output = not has_just_started(len(stream.tokens))
         return self._has_several_groups(stream) and (would_lose_output or self.evidence[stream].is_one_of_many)
 
     # routing
@@ -145,23 +143,28 @@ class Suspects(StreamObserver):
         """Suspects start one after another, so that a second crash does not get innocent ones refused."""
         if not self.is_suspected(stream):
             return False
+        now = self.context.now()
+        if self._is_early(stream, now):
+            return True
         ahead = self._last_sent.get(stream.job.request.model)
-        is_behind = ahead is not None and ahead is not stream and self._is_starting(ahead)
-        seconds = MAX_WAIT_SECONDS if is_behind else self._choose_delay(stream)
-        if not seconds:
+        if ahead is None or ahead is stream or not self._is_starting(ahead):
             self._waiting_since.pop(stream, None)
             return False
-        now = self.context.now()
-        return now - self._waiting_since.setdefault(stream, now) < seconds
+        return now - self._waiting_since.setdefault(stream, now) < MAX_WAIT_SECONDS
 
-    def _choose_delay(self, stream: Stream) -> float:
-        """Other gateways' suspects are sent again at the same moment, or wait for the same group."""
+    def _is_early(self, stream: Stream, now: float) -> bool:
+        """Other gateways' suspects come at the same moment, so each has a delay, in an order that all share."""
         if self.table.cluster_load.peer_load.gateways <= 1 or self.evidence[stream].is_one_of_many:
-            return 0.0
+            return False
         ready = {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
         if ready.issubset(self.find_barred_launches(stream)):
-            return 0.0  # the delay begins when it has a group
-        return START_SECONDS * (self.history.count_rivals_ahead(stream) % START_TIMES)
+            self._starts_at.pop(stream, None)  # the delay begins when it has a group
+            return False
+        if stream not in self._starts_at:
+            rivals = self.history.list_rivals(stream)
+            place = sum(rival.digest < self.history.digest(stream) for rival in rivals)
+            self._starts_at[stream] = now + place * min(START_SECONDS, MAX_DELAY_SECONDS / max(1, len(rivals)))
+        return now < self._starts_at[stream]
 
     def _is_starting(self, stream: Stream) -> bool:
         return self.is_suspected(stream) and (stream.attempt is not None or stream.preparation is not None)
