@@ -25,7 +25,7 @@ MAX_REFUSAL_SECONDS = 86_400.0  # an engine may be repaired without a new templa
 class Suspect:
     """A request was in the crashes of `launches`. The last was in `group`, when its answer had so many `tokens`.
 
-    `rivals` counts the other likely causes of the crash that gave it its first mark.
+    `rivals` counts the other requests that were suspected of one of those crashes.
     """
 
     launches: tuple[str, ...] = ()

@@ -105,14 +105,12 @@ class CrashHistory:
         suspects = (record for record in self.verdicts.records.values() if 0 < record.marks < MARKS_FOR_REFUSAL)
         return [other for other in suspects if other.launches[-1:] == own.launches[-1:] and other is not own]
 
-    def store_rivals(self, stream: Stream) -> None:
-        """Store how many other requests got their first mark in the same crash. A batch is one request."""
-        record = self.find(stream)
-        if record is None or not 0 < record.marks < MARKS_FOR_REFUSAL:
-            return
-        requests = {request_of(other.stream) or other.stream for other in (record, *self.list_rivals(stream))}
-        if len(requests) - 1 > record.rivals:
-            self._put(replace(record, rivals=len(requests) - 1))
+    def store_rivals(self, stream: Stream, launch: str) -> None:
+        """Store how many other requests are suspected of that launch's crash. A batch is one request."""
+        suspects = (other for other in self.verdicts.records.values() if other.marks and launch in other.launches)
+        rivals = len({request_of(other.stream) or other.stream for other in suspects}) - 1
+        if (record := self.find(stream)) is not None and rivals > record.rivals:
+            self._put(replace(record, rivals=rivals))
 
     def has_culprit(self, launch: str) -> bool:
         return any(launch in record.launches and self._stands_out(record) for record in self._list_refused())

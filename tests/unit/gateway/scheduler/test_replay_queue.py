@@ -212,6 +212,18 @@ async def test_one_of_a_burst_is_poison_only_after_a_third_crash(monkeypatch: py
     assert gateway.crash("b-1", guilty)["0"].is_proven
 
 
+async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The second crash comes while the gateway still waits for its peers' reports of the first."""
+    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
+    gateway = Gateway()
+    gateway.replays.update_peers(PeerLoad(2))
+    gateway.history.digest = lambda stream: stream.id.removesuffix(" again")
+    gateway.crash("a-0", *(gateway.new_request(str(number)) for number in range(20)))
+    gateway.crash("b-0", gateway.new_request("0 again"))
+    await asyncio.sleep(0.05)
+    assert not dict(gateway.events)["0 again"].is_proven
+
+
 async def test_verdict_of_release_0_4_0_holds() -> None:
     gateway = Gateway()
     record = PoisonRecord(digest="s", model="m", is_refused=True, marks=5, prompt_tokens=3, launches=("a-0",))
