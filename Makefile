@@ -83,7 +83,8 @@ test-long: $(STAMP) $(if $(filter list,$(SHARD)),,sglang mooncake root-tools val
 	@$(BIN)/python -m tests.support.long_shards $(if $(SHARD),--shard $(SHARD)) $(ARGS)
 
 .PHONY: test-root
-test-root: JOBS ?= 2
+# One worker for each of the three groups that tests/conftest.py makes.
+test-root: JOBS ?= 3
 test-root: $(STAMP) root-tools promtool podman nginx clients agents ## Run the tests that need root: a real systemd, and several hosts in network namespaces
 	$(PYTEST) -o testpaths=tests/root -m 'root and not long' $(BY_GROUP) $(ARGS)
 

@@ -126,7 +126,9 @@ async def check_crash(cluster):
     assert loaded >= 0.85 * seen.recomputed > 0
 
 
-@pytest.mark.parametrize(("family", "page_size"), [("llama", 64), ("lfm2", 1), ("gemma3", 64)])
+@pytest.mark.parametrize(
+    ("family", "page_size"), [pytest.param("llama", 64, marks=pytest.mark.long), ("lfm2", 1), ("gemma3", 64)]
+)
 async def test_crash_and_move_find_the_context(tmp_path, family, page_size):
     (path := tmp_path / "kv").mkdir()
     async with serve_family(tmp_path, family, pool_with_store(path)) as cluster:
