@@ -173,9 +173,37 @@ async def test_suspect_is_not_sent_to_the_last_group_while_etcd_is_down(tmp_path
         cluster.etcd.freeze()
         await until(lambda: "watch.interrupted" in cluster.log("gateway"), 60, "the gateway misses etcd")
         for _ in range(2):
-            assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "unavailable"
+            assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "poison"
             assert (await watch(cluster.url, body(tokens=10))).error is None
         cluster.etcd.thaw()
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize(("after_tokens", "crashes"), [(0, 1), (50, 2)])
+async def test_new_poison_ends_no_more_engines_while_etcd_hangs(tmp_path, after_tokens, crashes):
+    sim = (*SIM, f"--sim-poison-after={after_tokens}")
+    async with running(tmp_path, tuple("abcd"), tp=1, sim=sim) as cluster:
+        cluster.etcd.freeze()
+        error = (await watch(cluster.url, body([5, POISON, 6], 500), timeout=200)).error
+        assert (await watch(cluster.url, body(tokens=10))).error is None
+        cluster.etcd.thaw()
+        assert error["retryable"] and "was not sent again" in error["message"]
+        await cluster.healthy(*"abcd")
+        assert len(await cluster.faults()) == crashes
+
+
+@pytest.mark.simulated
+async def test_kill_while_etcd_hangs_is_not_blamed_on_a_prefill(tmp_path):
+    async with running(tmp_path, tp=1, sim=("--sim-prefill-rate=10",)) as cluster:
+        rank = await cluster.rank("a", 0)
+        cluster.etcd.freeze()
+        request = asyncio.create_task(watch(cluster.url, body([20] * 30, 10), group="a"))
+        await asyncio.sleep(1)
+        rank.kill()
+        seen = await request
+        cluster.etcd.thaw()
+        assert seen.error is None and len(seen.ids) == 10
+        assert "fault.seen" in cluster.log("gateway") and "stream.suspected" not in cluster.log("gateway")
 
 
 @pytest.mark.simulated

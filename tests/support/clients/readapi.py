@@ -69,7 +69,7 @@ class Loop:
     def __init__(self, phase: Phase = Phase.READY) -> None:
         self.state = Group("a", phase=phase, launch=LAUNCH, generation=4, gone=False, end_reason="hang")
         launch = SimpleNamespace(name=LAUNCH, api_key=KEY, admin_key="admin", started=1.0, tree=None)
-        self.executor = SimpleNamespace(launch=launch)
+        self.executor = SimpleNamespace(launch=launch, find_notice=lambda name: None)
         self.name = "a"
         self.since = "2026-01-02T03:04:05.678Z"
         self.restarts = 2

@@ -22,7 +22,7 @@ from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.metrics import BROKEN, TRANSFERS
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
-from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.preparation import Preparation
@@ -48,7 +48,7 @@ class FailureDetector(StreamObserver):
     """`stalls.run()` must be running for stalls to be found."""
 
     context: GatewayContext
-    table: RoutingTable
+    table: RoutingWatcher
     registry: StreamRegistry
     router: Router
     admission: Admission

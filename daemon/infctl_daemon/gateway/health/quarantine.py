@@ -19,11 +19,12 @@ from infctl.store import stamp
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
-from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 
 log = structlog.get_logger()
 FIRST_POLL_SECONDS = 0.05  # after a mere reset of all connections, every stream waits for this poll
+FIRST_CHECK_SECONDS = 0.5  # of a quarantined worker; half of the time that its streams wait for a fault notice
 MAX_POLL_SECONDS = 2.0  # bounds how long a worker that has recovered stays unused
 
 
@@ -33,7 +34,7 @@ class Quarantine:
     def __init__(
         self,
         context: GatewayContext,
-        table: RoutingTable,
+        table: RoutingWatcher,
         breakers: CircuitBreakers,
         records: RecordPublisher,
         heartbeat: Callable[[str, float], Awaitable[float | None]],
@@ -122,14 +123,20 @@ class Quarantine:
                 self._records.suspicion(launch, kind, why, at_ms)
 
     async def _release_when_alive(self, launch: str, why: str) -> None:
-        """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine."""
-        delays = backoff(0.5, MAX_POLL_SECONDS)
+        """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine.
+
+        While it does not answer, ask its daemon why. Without the cause, a poison request would move on like any other.
+        """
+        delays = backoff(FIRST_CHECK_SECONDS, MAX_POLL_SECONDS)
         while self._table.health_of(launch).quarantine == why:
             await asyncio.sleep(next(delays))
             first_heartbeat = await self._poll(launch)
-            if first_heartbeat is not None:
-                await asyncio.sleep(1.5)  # an idle scheduler refreshes its heartbeat about once a second
-                second_heartbeat = await self._poll(launch)
-                if second_heartbeat is not None and second_heartbeat != first_heartbeat:
-                    self._table.release(launch, why)
-                    return
+            if first_heartbeat is None:
+                if self._table.fault_of(launch) is None:
+                    self._context.spawn(self._table.fetch_fault(launch, self._context.limits.probe))
+                continue
+            await asyncio.sleep(1.5)  # an idle scheduler refreshes its heartbeat about once a second
+            second_heartbeat = await self._poll(launch)
+            if second_heartbeat is not None and second_heartbeat != first_heartbeat:
+                self._table.release(launch, why)
+                return

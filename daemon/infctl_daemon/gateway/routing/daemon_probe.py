@@ -1,4 +1,4 @@
-"""Asks a node daemon whether a launch still serves, when etcd cannot confirm it. Fetches tokenizers and KV feeds.
+"""Asks a node daemon whether a launch serves, or why it ended, when etcd cannot tell. Fetches tokenizers and KV feeds.
 
 Only a clear response from the right daemon about the right launch is evidence. An ended launch never serves again (R1).
 """
@@ -20,7 +20,7 @@ import structlog
 from infctl.domain.errors import ConfigError
 from infctl.domain.tls_failure import explain
 from infctl.ports.tls import TlsFiles
-from infctl.store.records.cluster import EndpointRecord
+from infctl.store.records.cluster import EndpointRecord, FaultNotice
 
 MAX_PROBE_BYTES = 16 * 1024
 MAX_TOKENIZER_BYTES = 256 * 1024 * 1024
@@ -42,6 +42,7 @@ class _Serving(msgspec.Struct):
     node: str
     launch: str
     over: bool
+    fault: FaultNotice | None = None  # daemons up to 0.4.0 send none
 
 
 _decoder = msgspec.json.Decoder(_Serving)
@@ -60,8 +61,19 @@ class DaemonProbe:
 
     async def probe(self, record: EndpointRecord, api_key: str, timeout: float) -> ProbeResult:
         """Probe the launch within `timeout` seconds. Never raises."""
-        if not api_key or not _is_reachable(record):
+        if (reply := await self._ask_serving(record, api_key, timeout)) is None:
             return ProbeResult.NONE
+        return ProbeResult.OVER if reply.over else ProbeResult.SERVES
+
+    async def fault(self, record: EndpointRecord, api_key: str, timeout: float) -> FaultNotice | None:
+        """Return the launch's fault notice, which its daemon may have been unable to store. Never raises."""
+        reply = await self._ask_serving(record, api_key, timeout)
+        notice = reply.fault if reply else None
+        return notice if notice and (notice.group, notice.launch) == (record.group, record.launch) else None
+
+    async def _ask_serving(self, record: EndpointRecord, api_key: str, timeout: float) -> _Serving | None:
+        if not api_key or not _is_reachable(record):
+            return None
         url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/serving"
         try:
             reply = _decoder.decode(await self._get(url, api_key, timeout, MAX_PROBE_BYTES))
@@ -72,8 +84,8 @@ class DaemonProbe:
                 log.warning(
                     "daemon.cannot_be_asked", why=tls_failure.message, reason=tls_failure.reason, hint=tls_failure.hint
                 )
-            return ProbeResult.NONE
-        return _result_of(reply, record)
+            return None
+        return reply if (reply.node, reply.launch) == (record.node, record.launch) else None
 
     async def tokenizer(self, record: EndpointRecord, api_key: str) -> bytes:
         """Fetch an endpoint's `tokenizer.json` from its daemon. Raises ConfigError."""
@@ -131,12 +143,6 @@ class DaemonProbe:
             self._tls_context = context
             self._mtimes = mtimes
         return self._tls_context
-
-
-def _result_of(reply: _Serving, record: EndpointRecord) -> ProbeResult:
-    if (reply.node, reply.launch) != (record.node, record.launch):
-        return ProbeResult.NONE
-    return ProbeResult.OVER if reply.over else ProbeResult.SERVES
 
 
 def _is_reachable(record: EndpointRecord) -> bool:

@@ -61,7 +61,7 @@ class RoutingWatcher(RoutingTable):
         self._forgotten: set[str] = set()  # the groups whose running launch etcd has lost
         self._probed_by = 0.0  # when each of those has had time to answer
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
-        self._daemons = daemons  # fetches tokenizers that this host lacks
+        self._daemons = daemons  # has tokenizers that this host lacks, and notices that etcd lacks
         self.source = ""
         self.cluster_id = 0
         self.peer_key = ""  # without it, other gateways would take one that started from its snapshot for dead
@@ -78,6 +78,14 @@ class RoutingWatcher(RoutingTable):
     def publish_soon(self) -> None:
         """Have this gateway's record written to etcd ahead of its schedule, because others act on it."""
         self.publish_requested.set()
+
+    async def fetch_fault(self, launch: str, timeout: float) -> None:
+        """Ask the launch's daemon whether and why it has ended, in case its notice cannot get through etcd."""
+        record = self.record(launch)
+        if self._daemons is None or record is None:
+            return
+        if (notice := await self._daemons.fault(record, self.api_key(launch), timeout)) is not None:
+            self.put_fault(notice)
 
     @property
     def is_interrupted(self) -> bool:

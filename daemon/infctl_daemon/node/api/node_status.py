@@ -199,6 +199,7 @@ class NodeReporter:
             "launch": launch,
             "serving": bool(alive and loop is not None and loop.state.phase not in _STARTING),
             "over": ended or (loop is not None and loop.state.launch != "" and not alive),
+            "fault": loop.executor.find_notice(launch) if loop else None,
             "phase": str(loop.state.phase) if loop else "",
             "generation": loop.state.generation if loop else 0,
             "current_launch": loop.state.launch if loop else "",

@@ -385,6 +385,10 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         """Return the health findings of a serving launch."""
         return self._health.findings if self._health and self._find_launch(name) else None
 
+    def find_notice(self, name: str) -> FaultNotice | None:
+        """Return the fault notice of the latest ended launch, whether or not etcd has taken it."""
+        return self._registrar.notices.of(name)
+
     def kill_at(self, name: str) -> str:
         """Return when the launch will be ended for a stall (RFC 3339), or "" if it is not stalled."""
         return self._health.kill_at if self._health and self._find_launch(name) else ""
