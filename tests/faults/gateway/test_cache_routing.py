@@ -183,13 +183,31 @@ async def test_replay_follows_the_longest_prefix(cluster):
     assert (choice.group, choice.cached) == ("c", 1024)
 
 
-async def test_engine_restarts_without_failing_kv_events(cluster):
-    python = cluster.folder / "python"
-    frame = 'File "/sglang/srt/mem_cache/cpp_utils/native_hash.py", line 44'
-    fail = f"case \"$*\" in *--kv-events-config*) echo '{frame}'; sleep 0.5; exit 1;; esac"
+def format_segfault(own_file, other_file):
+    """As faulthandler prints it."""
+    other = f'Thread 0x7f01 (most recent call first):\n  File "/sglang/srt/{other_file}", line 6 in run\n'
+    own = f'Current thread 0x7f02 (most recent call first):\n  File "/sglang/srt/{own_file}", line 9 in step\n'
+    return f"Fatal Python error: Segmentation fault\n\n{other}\n{own}\n{other}"
+
+
+@pytest.mark.parametrize(
+    ("group", "output", "has_events"),
+    [
+        ("d", '  File "/sglang/srt/mem_cache/cpp_utils/native_hash.py", line 44, in build', False),
+        ("e", format_segfault("disaggregation/kv_events.py", "utils/watchdog.py"), False),
+        ("f", format_segfault("managers/scheduler.py", "disaggregation/kv_events.py"), True),
+    ],
+    ids=["exception", "segfault in their code", "segfault beside their idle thread"],
+)
+async def test_engine_loses_its_kv_events_only_if_it_failed_in_them(cluster, group, output, has_events):
+    python = cluster.folder / f"python-{group}"
+    fail_once = f"mkdir {python}.failed && echo '{output}' && sleep 0.5 && exit 1"
+    fail = f'case "$*" in *--kv-events-config*) {fail_once};; esac'
     python.write_text(f'#!/bin/sh\n{fail}\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
-    await cluster.apply_groups(["d"], tp=1, sim=SIM, python=str(python), restart={"firstDelaySeconds": 0.1})
-    assert not (await cluster.ready("d"))[0].kv_feed
-    assert (await complete(cluster, new_prompt(), group="d"))[1].group == "d"
-    assert any("without KV events" in event.message for event in await cluster.events("launch.warning"))
+    await cluster.apply_groups([group], tp=1, sim=SIM, python=str(python), restart={"firstDelaySeconds": 0.1})
+    assert bool((await cluster.ready(group))[0].kv_feed) is has_events
+    assert sum(fault.group == group for fault in await cluster.faults()) == 1
+    assert (await complete(cluster, new_prompt(), group=group))[1].group == group
+    warnings = [event for event in await cluster.events("launch.warning") if event.subject == f"group/{group}"]
+    assert any("without KV events" in event.message for event in warnings) is not has_events

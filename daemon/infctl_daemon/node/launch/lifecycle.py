@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -37,6 +38,8 @@ from infctl_daemon.runtime.tasks import cancel_and_wait
 
 TOO_LATE = "ended before it was started"
 REMOVAL_TRIES = 17  # with doubling delays, that is a day and a half
+# After a fatal signal, faulthandler lists the stacks of all threads. Its frames lack a traceback's comma before "in".
+_OTHER_THREADS = re.compile(rb'(?P<own>^Current thread .*\n(?:  .*\n)*)|^  File ".*", line \d+ in .*', re.MULTILINE)
 
 
 def create_tree(
@@ -246,10 +249,12 @@ async def _find_escaped(context: NodeContext, launch: str) -> list[ProcessId]:
 
 
 def _read_log_tail(context: NodeContext, launch: Launch) -> bytes:
+    """Leave out the stacks of threads that had no part in a crash."""
     try:
-        return log_tail.tail(log_path(context.state_dir, launch.name), 500).text
+        log = log_tail.tail(log_path(context.state_dir, launch.name), 500).text
     except OSError:
         return b""
+    return _OTHER_THREADS.sub(rb"\g<own>", log)
 
 
 async def _remove_container(context: NodeContext, container: Container) -> ExitInfo:
