@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 from pathlib import Path
 
+import psutil
 import pytest
 
 from infctl.store.codec import decode
@@ -214,6 +216,28 @@ async def test_request_that_crashes_engines_late_in_its_answer_is_bounded(tmp_pa
             assert (await watch(cluster.url, request, timeout=200)).error["type"] == error_type
             await cluster.healthy("a", "b", "c")
             assert len(await cluster.faults()) == crashes
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("number", [signal.SIGSEGV, signal.SIGKILL])
+async def test_crash_counts_against_a_stream_that_left_while_the_engine_was_dying(tmp_path, number):
+    """SGLang prints stacks for seconds after a segfault."""
+    async with running(tmp_path, ("a", "b", "c"), tp=1, sim=("--sim-decode-seconds=0.05",)) as cluster:
+        seen = Seen()
+        streaming = asyncio.create_task(watch(cluster.url, body(tokens=600), seen))
+        for tokens in (20, 200):
+            await until(lambda tokens=tokens: len(seen.ids) >= tokens, 30, "it decodes")
+            rank = await cluster.rank((await cluster.stream(seen.stream)).group, 0)
+            rank.suspend()
+            await until(lambda tokens=tokens: len(seen.ids) >= tokens + 20, 30, "it has left")
+            rank.send_signal(number)
+            with contextlib.suppress(psutil.NoSuchProcess):
+                rank.resume()
+        await streaming
+        if number == signal.SIGSEGV:
+            assert seen.error["retryable"] and "was not sent again" in seen.error["message"]
+        else:
+            assert seen.error is None and len(seen.ids) == 600
 
 
 @pytest.mark.simulated

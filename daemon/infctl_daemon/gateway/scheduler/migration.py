@@ -87,6 +87,7 @@ class Migrator:
         since = stream.context.now() - seconds
         move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), since, avoid=stream.state.excluded)
         stream.moved_as_suspect |= is_suspect
+        self.replays.on_leaving_stall(stream, launch)
         if is_suspect or self.has_failed_often(stream) or not self._prepare(stream, move):
             stream.context.metrics.count(BROKEN, Break.FROZEN)
             stream.feed(switch)

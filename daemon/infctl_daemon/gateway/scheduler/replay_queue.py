@@ -33,6 +33,7 @@ NOTICE_WAIT = 1.0  # seconds that a possible cause of a crash waits for the faul
 PEER_REPORT_WAIT = 0.5  # seconds that a likely cause waits for other gateways' reports of the same exit
 REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
+STALL_NOTICE_WINDOW = 30.0  # or a stall: SGLang dies 4 s after a segfault, and later if it dumps core
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
 
 
@@ -41,7 +42,7 @@ def _urgency_of(stream: Stream) -> tuple[int, int]:
 
 
 class _Break(NamedTuple):
-    at: float
+    expires_at: float
     generated: int
 
 
@@ -81,20 +82,12 @@ class ReplayQueue:
         A stream first waits briefly for the fault notice if it could be blamed, or would end before it got one.
         """
         launch = event.launch
-        now = self._context.now()
         state = stream.state
         if event.kind is Break.REFUSED and not event.spends:  # the engine never saw it
             stream.feed(event)
             return
-        if launch not in self._breaks and len(self._breaks) >= MAX_LAUNCHES:
-            del self._breaks[next(iter(self._breaks))]
-        breaks = self._breaks.setdefault(launch, {})
-        while breaks and now - breaks[oldest := next(iter(breaks))].at >= NOTICE_WINDOW:
-            del breaks[oldest]  # a live worker may keep breaking connections
-        breaks.pop(stream.id, None)
-        generated = _count_generated(stream)
-        breaks[stream.id] = _Break(now, generated)
-        could_be_blamed = has_just_started(generated) or stream in self.suspects.evidence
+        self._note_break(stream, launch, NOTICE_WINDOW)
+        could_be_blamed = has_just_started(_count_generated(stream)) or stream in self.suspects.evidence
         if not could_be_blamed and (is_movable(state) or state.restartable):
             stream.feed(event)
             return
@@ -102,6 +95,21 @@ class ReplayQueue:
             self._awaiting_notice[launch] = []
             asyncio.get_running_loop().call_later(NOTICE_WAIT, self._on_notice_timeout, launch)
         self._awaiting_notice[launch].append((stream, event))
+
+    def on_leaving_stall(self, stream: Stream, launch: str) -> None:
+        """A crash looks like a stall at first, and still counts against the streams that leave meanwhile."""
+        if _count_generated(stream):  # one without a token leaves early only if it came after the stall began
+            self._note_break(stream, launch, STALL_NOTICE_WINDOW)
+
+    def _note_break(self, stream: Stream, launch: str, seconds: float) -> None:
+        now = self._context.now()
+        if launch not in self._breaks and len(self._breaks) >= MAX_LAUNCHES:
+            del self._breaks[next(iter(self._breaks))]
+        breaks = self._breaks.setdefault(launch, {})
+        while breaks and now >= breaks[oldest := next(iter(breaks))].expires_at:
+            del breaks[oldest]  # a live worker may keep breaking connections
+        breaks.pop(stream.id, None)
+        breaks[stream.id] = _Break(now + seconds, _count_generated(stream))
 
     def _on_notice_timeout(self, launch: str) -> None:
         for stream, event in self._awaiting_notice.pop(launch, ()):
@@ -121,8 +129,8 @@ class ReplayQueue:
         now = self._context.now()
         streams = self._registry.streams
         for stream_id, broken in breaks.items():
-            if stream_id in streams and now - broken.at < NOTICE_WINDOW:
-                generated[streams[stream_id]] = broken.generated
+            if (stream := streams.get(stream_id)) is not None and now < broken.expires_at:
+                generated[stream] = max(broken.generated, generated.get(stream, 0))
         likely_causes = self.suspects.on_crash(launch, notice.group, generated)
         load = self._crash_loads[launch] = len(generated)
         loop = asyncio.get_running_loop()
