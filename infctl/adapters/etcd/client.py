@@ -196,7 +196,7 @@ class EtcdStore:
             self._members.rotate(member)
             raise member.failure(error.code().name, error.details() or "") from None
         except asyncio.CancelledError:
-            self._raise_if_closed()
+            self._raise_if_cancelled_by_grpc()
             raise
         finally:
             call.cancel()
@@ -322,7 +322,7 @@ class EtcdStore:
                 text = error.details() or ""
                 failure = member.failure(code, text)
             except asyncio.CancelledError:
-                self._raise_if_closed()
+                self._raise_if_cancelled_by_grpc()
                 raise
             else:
                 self.check_header(member, response.header)  # first: another cluster's revision says nothing about ours
@@ -370,7 +370,7 @@ class EtcdStore:
         except grpc.aio.AioRpcError as error:
             raise classify("UNAVAILABLE", error.details() or "") from None
         except asyncio.CancelledError:
-            self._raise_if_closed()
+            self._raise_if_cancelled_by_grpc()
             raise
         self.check_header(member, response.header)
         if response.header.revision < known_revision:
@@ -383,11 +383,12 @@ class EtcdStore:
             raise StoreUnavailable(self._replaced.message, reason=self._replaced.reason, hint=self._replaced.hint)
         return self._members.current
 
-    def _raise_if_closed(self) -> None:
-        """gRPC cancels calls when their channel is closed; that is not a cancellation of the calling task."""
+    def _raise_if_cancelled_by_grpc(self) -> None:
+        """gRPC cancels a call whose channel is closed, or whose write races with its end. The caller must go on."""
         task = asyncio.current_task()
-        if self._closed and task is not None and not task.cancelling():
-            raise StoreUnavailable("the store was closed during the call") from None
+        if task is not None and not task.cancelling():
+            why = "the store was closed during the call" if self._closed else "gRPC cancelled the call to etcd"
+            raise StoreUnavailable(why) from None
 
     def hold(self, error: StoreUnavailable) -> StoreUnavailable:
         """Refuse all further calls; return the error to raise."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from infctl.adapters.etcd.channel import Member
 from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.domain.errors import StoreUnavailable
 from infctl.domain.lease import LeaseState
@@ -225,3 +226,26 @@ async def test_replaced_database_is_refused(binary: EtcdBinary, tmp_path: Path) 
         assert isinstance(reader.items[-1], Interrupted) and reader.count(Interrupted) == 1
         assert [event.key for event in reader.events] == ["w/4"]
         await reader.close()
+
+
+async def test_lease_is_renewed_after_grpc_has_cancelled_a_renewal(tmp_path, monkeypatch):
+    """gRPC does that if the request's write comes after the call's end, as it sometimes does while etcd hangs."""
+    open_stream = Member.stream
+
+    async def write_too_late():
+        raise asyncio.InvalidStateError("RPC already finished")
+        yield
+
+    def fail_once(member, rpc, requests, timeout=None):
+        monkeypatch.undo()
+        return open_stream(member, rpc, write_too_late(), timeout)
+
+    async with (
+        live_etcd(BINARIES[0], tmp_path) as etcd,
+        store_on(etcd.endpoint) as store,
+        LeaseKeeper(store, 5) as keeper,
+    ):
+        first_deadline = keeper.deadline
+        monkeypatch.setattr(Member, "stream", fail_once)
+        await until(lambda: keeper.deadline > first_deadline, 10, "a renewal")
+        assert Member.stream is open_stream
