@@ -208,6 +208,8 @@ async def test_a_crash_of_the_real_engine_is_no_kill(cluster: Cluster, fault: st
         (await cluster.rank("a", 1)).send_signal(signal.SIGSEGV)
     notice = await wait_for_notice(cluster, before, 30.0)
     assert is_unexplained(notice.reason, notice.precedence), notice
+    await cluster.healthy("a", timeout=START_S)
+    assert (await cluster.endpoint("a")).kv_feed, "the crash was not in SGLang's code for KV events"
 
 
 @pytest.mark.long
