@@ -12,6 +12,7 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.records.poison import PoisonRecord
+from tests.simulation.system import clocks
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.one_replica import post
@@ -206,6 +207,21 @@ async def test_kill_while_etcd_hangs_is_not_blamed_on_a_prefill(tmp_path):
         cluster.etcd.thaw()
         assert seen.error is None and len(seen.ids) == 10
         assert "fault.seen" in cluster.log("gateway") and "stream.suspected" not in cluster.log("gateway")
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("seconds", [-3600, 3600])
+async def test_refusal_holds_at_a_gateway_whose_clock_is_wrong(tmp_path, seconds):
+    async with running(tmp_path, ("a", "b", "c"), tp=1, sim=SIM) as cluster:
+        other, _ = await cluster.spawn_gateway("gw2", "gw2")
+        clocks.offsets["gw1"] = seconds
+        assert await send_with_retries(cluster.url, BAD_REQUEST) == "poison"
+        await cluster.healthy("a", "b", "c")
+        for offset in (seconds, 0):
+            clocks.offsets["gw1"] = offset
+            for url in (other, cluster.url):
+                assert (await watch(url, BAD_REQUEST)).error["type"] == "poison"
+        assert len(await cluster.faults()) == 2
 
 
 @pytest.mark.simulated

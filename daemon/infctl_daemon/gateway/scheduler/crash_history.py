@@ -14,7 +14,7 @@ from infctl.domain.ids import request_of
 from infctl.domain.request import events as ev
 from infctl.domain.request.poison import MARKS_FOR_REFUSAL, Suspect, choose_refusal_seconds, is_poison
 from infctl.store.records.poison import PoisonRecord
-from infctl.store.stamp import now_ms, text_of
+from infctl.store.stamp import ms_of, now_ms, text_of
 from infctl_daemon.gateway.auth.principal import ROLLOUT_PROBE
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
@@ -47,14 +47,23 @@ class CrashHistory:
         if stream.job.prompt_tokens not in self._prompt_lengths or (record := records.get(self.digest(stream))) is None:
             return None
         templates = {group.template_hash for group in self._launches.groups.values()}
-        return record if not record.has_expired(now_ms()) and record.template_hash in {"", *templates} else None
+        has_expired = record.has_expired(self.verdicts.read_clock(record.digest))
+        return record if not has_expired and record.template_hash in {"", *templates} else None
+
+    def _find_refusal_end(self, record: PoisonRecord) -> str:
+        """Return until when the request is refused, on our own clock, or "" if it is not."""
+        writer_ms = self.verdicts.read_clock(record.digest)
+        try:
+            return text_of(now_ms() + ms_of(record.find_refusal_end(writer_ms)) - writer_ms)
+        except ValueError:  # it has no such time
+            return ""
 
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
         """The record lasts while the request keeps coming, so that its next refusal is longer."""
         record = self.find(stream)
-        if record is None or not (end := record.find_refusal_end(now_ms())):
+        if record is None or not (end := self._find_refusal_end(record)):
             return None
-        if record.at < text_of(now_ms() - 1000 * RENEW_SECONDS):
+        if record.at < text_of(self.verdicts.read_clock(record.digest) - 1000 * RENEW_SECONDS):
             self.verdicts.put(record.digest, replace(record, refused_until=end))
         deed = "has crashed engines" if record.is_refused else "was one of several that may have crashed engines"
         why = f"this request {deed}, and is refused until {end} (digest {record.digest})"
@@ -65,7 +74,7 @@ class CrashHistory:
         if stream.caller.principal is ROLLOUT_PROBE:
             return  # if that crashes an engine, the template is at fault
         known = self.find(stream)
-        if known is not None and (suspect.launches[-1] in known.launches or known.find_refusal_end(now_ms())):
+        if known is not None and (suspect.launches[-1] in known.launches or self._find_refusal_end(known)):
             return
         records = self.verdicts.records
         if known is None and len(records) >= MAX_REQUESTS:
@@ -130,7 +139,7 @@ class CrashHistory:
 
     def clear(self, stream: Stream) -> None:
         """Drop the suspicion of a request that has run without a crash."""
-        if (record := self.find(stream)) is not None and not (record.is_refused and record.find_refusal_end(now_ms())):
+        if (record := self.find(stream)) is not None and not (record.is_refused and self._find_refusal_end(record)):
             self.verdicts.delete(record.digest)
 
     def _list_refused(self) -> list[PoisonRecord]:

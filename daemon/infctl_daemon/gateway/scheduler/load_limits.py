@@ -27,7 +27,6 @@ from infctl.domain.routing.load_limit import (
 )
 from infctl.store.records.cluster import FaultNotice, GroupSpec
 from infctl.store.records.poison import LoadLimitRecord
-from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -146,7 +145,7 @@ class LoadLimits:
         # a launch keeps its own cap until it is restarted
         caps += [endpoint.max_running for group in groups if (endpoint := self.table.of_group(group.name))]
         highest = min(END_FACTOR * record.crash_load, max(caps, default=0))
-        if record.limit >= highest or record.has_expired(now_ms()):
+        if record.limit >= highest or record.has_expired(self.verdicts.read_clock(name)):
             self.verdicts.delete(name)
             log.info("pool.load_limit_ended", pool=record.pool)
             return

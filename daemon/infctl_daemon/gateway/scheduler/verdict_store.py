@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -34,16 +35,28 @@ class VerdictStore(Generic[Verdict]):
     record_type: type[Verdict]
     records: dict[str, Verdict] = field(default_factory=dict)
     on_change: Callable[[], None] = lambda: None
+    _clock_offsets: dict[str, float] = field(default_factory=dict)  # by name: its writer's clock less our monotonic one
+
+    def read_clock(self, name: str) -> float:
+        """Return the time in ms for a record's deadlines: on its writer's clock, since ours may differ or jump."""
+        offset = self._clock_offsets.get(name)
+        return stamp.now_ms() if offset is None else offset + 1000 * time.monotonic()
+
+    def _note_written(self, name: str) -> None:
+        with contextlib.suppress(ValueError):
+            self._clock_offsets[name] = stamp.ms_of(self.records[name].at) - 1000 * time.monotonic()
 
     def put(self, name: str, record: Verdict) -> None:
         now_ms = stamp.now_ms()
         record = replace(record, at=stamp.text_of(now_ms), expires_at=stamp.text_of(now_ms + 1000 * TTL_SECONDS))
         self.records[name] = record
+        self._note_written(name)
         self.writer.put(self.prefix + name, encode(record), self.lease)
         self.on_change()
 
     def delete(self, name: str) -> None:
         del self.records[name]
+        self._clock_offsets.pop(name, None)
         self.writer.discard(self.prefix + name)
         self.context.spawn(self._delete_key(self.prefix + name))
         self.on_change()
@@ -66,4 +79,8 @@ class VerdictStore(Generic[Verdict]):
             if change.value is not None:
                 with contextlib.suppress(BadRecord):
                     self.records[name] = decode(self.record_type, change.value)
+                    if isinstance(change, WatchEvent):  # a listed record may be of any age
+                        self._note_written(name)
+        for name in self._clock_offsets.keys() - self.records.keys():
+            del self._clock_offsets[name]
         self.on_change()

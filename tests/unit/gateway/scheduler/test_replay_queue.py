@@ -23,7 +23,6 @@ from infctl.store.records.cluster import FaultNotice
 from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.routing.load import ClusterLoad
-from infctl_daemon.gateway.scheduler import crash_history
 from infctl_daemon.gateway.scheduler import replay_queue as module
 from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
@@ -207,7 +206,7 @@ async def test_one_of_a_burst_is_poison_only_after_a_third_crash(monkeypatch: py
     gateway.crash("a-0", guilty, *others)
     assert not gateway.crash("b-0", guilty)["0"].is_proven
     later = stamp.now_ms() + 1000 * DOUBTFUL_REFUSAL_SECONDS
-    monkeypatch.setattr(crash_history, "now_ms", lambda: later + 1)
+    monkeypatch.setattr(gateway.history.verdicts, "read_clock", lambda name: later + 1)
     assert gateway.suspects.find_refusal(guilty) is None
     assert gateway.crash("b-1", guilty)["0"].is_proven
 
