@@ -114,12 +114,18 @@ class CrashHistory:
         suspects = (record for record in self.verdicts.records.values() if 0 < record.marks < MARKS_FOR_REFUSAL)
         return [other for other in suspects if other.launches[-1:] == own.launches[-1:] and other is not own]
 
-    def store_rivals(self, stream: Stream, launch: str) -> None:
-        """Store how many other requests are suspected of that launch's crash. A batch is one request."""
-        suspects = (other for other in self.verdicts.records.values() if other.marks and launch in other.launches)
-        rivals = len({request_of(other.stream) or other.stream for other in suspects}) - 1
-        if (record := self.find(stream)) is not None and rivals > record.rivals:
+    def store_rivals(self, stream: Stream) -> None:
+        """Store how many other requests are suspected of one of its crashes, which may be judged in any order."""
+        if (record := self.find(stream)) is None:
+            return
+        rivals = max(map(self._count_suspects, record.launches), default=0) - 1
+        if rivals > record.rivals:
             self._put(replace(record, rivals=rivals))
+
+    def _count_suspects(self, launch: str) -> int:
+        """A batch is one request."""
+        suspects = (record for record in self.verdicts.records.values() if record.marks and launch in record.launches)
+        return len({request_of(record.stream) or record.stream for record in suspects})
 
     def has_culprit(self, launch: str) -> bool:
         return any(launch in record.launches and self._stands_out(record) for record in self._list_refused())

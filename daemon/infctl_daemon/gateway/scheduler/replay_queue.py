@@ -145,7 +145,7 @@ class ReplayQueue:
     def _judge_crash(self, notice: FaultNotice, own_load: int, likely_causes: Iterable[Stream]) -> None:
         why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
         self._on_crash(notice, own_load + self._peers.load.get(notice.launch, 0))  # the load may explain it
-        errors = {stream: self.suspects.judge(stream, notice.launch, why) for stream in likely_causes}
+        errors = {stream: self.suspects.judge(stream, why) for stream in likely_causes}
         for stream, error in errors.items():
             if error is not None:
                 stream.feed(error)

@@ -91,9 +91,9 @@ class Suspects(StreamObserver):
         self.on_crash(launch, stream.placement.group, {stream: 0})
         self.history.confirm(stream)
 
-    def judge(self, stream: Stream, launch: str, why: str) -> ev.Condemned | None:
+    def judge(self, stream: Stream, why: str) -> ev.Condemned | None:
         """Return the error of a likely cause that must not go on. Other gateways' suspects must be stored by now."""
-        self.history.store_rivals(stream, launch)
+        self.history.store_rivals(stream)
         if self.history.confirm(stream):
             self.context.counters["poison"] += 1
             log.error("stream.poison", stream=stream.id, why=why)

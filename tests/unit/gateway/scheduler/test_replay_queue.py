@@ -211,13 +211,15 @@ async def test_one_of_a_burst_is_poison_only_after_a_third_crash(monkeypatch: py
     assert gateway.crash("b-1", guilty)["0"].is_proven
 
 
-async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("gateways", [2, 1], ids=["peer stays", "peer is gone"])
+async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison(monkeypatch, gateways) -> None:
     """The second crash comes while the gateway still waits for its peers' reports of the first."""
     monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
     gateway = Gateway()
     gateway.replays.update_peers(PeerLoad(2))
     gateway.history.digest = lambda stream: stream.id.removesuffix(" again")
     gateway.crash("a-0", *(gateway.new_request(str(number)) for number in range(20)))
+    gateway.replays.update_peers(PeerLoad(gateways))
     gateway.crash("b-0", gateway.new_request("0 again"))
     await asyncio.sleep(0.05)
     assert not dict(gateway.events)["0 again"].is_proven
