@@ -67,7 +67,6 @@ from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.conversation_moves import ConversationMoves
 from infctl_daemon.gateway.scheduler.conversations import Conversations
-from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
@@ -304,7 +303,7 @@ class Components:
         )
         self.prefill_queue.on_copy_ended = moves.on_copy_ended
         self._checkpoints = OutputCheckpoints(context, table, registry, sender, self.admission.wake)
-        self._peer_state = PeerState(context, table, self.admission, self.replays, conversations, self.store)
+        self._peer_state = PeerState(context, table, self.admission, conversations, self.store)
         pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
         self.detector = FailureDetector(
             context=context, table=table, registry=registry, router=router, admission=self.admission,
@@ -358,10 +357,9 @@ class Components:
         etcd = context, self.store, self.etcd_writer, lease.current
         requests = VerdictStore(*etcd, context.keys.poison_requests, PoisonRecord)
         limits = VerdictStore(*etcd, context.keys.load_limits, LoadLimitRecord)
-        history = CrashHistory(requests, launches)
-        load_limits = LoadLimits(context, table, launches, history, limits, self.records, self.admission.wake)
-        self._suspects = Suspects(context, table, launches, history)
-        self.replays = ReplayQueue(context, self.registry, self._suspects, load_limits.on_crash)
+        self._suspects = Suspects(context, table, launches, requests)
+        load_limits = LoadLimits(context, table, launches, self._suspects, limits, self.records, self.admission.wake)
+        self.replays = ReplayQueue(context, self._suspects, load_limits)
         self._crash_handling = launches, lease, requests, limits, load_limits
 
     def _make_tracer(self) -> Tracer | None:

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load
-MIN_LOAD = 8  # with fewer requests, one of them is a likelier cause than their number,
-MIN_LIGHT_CRASHES = 5  # unless there are more crashes than a poison request causes among others
-NEAR_LIMIT = 0.75  # of a limit; gateways round their shares down, and slots take a moment to refill
 MIN_CRASHES = 3  # two happen by chance, and to every poison request
 MIN_MEMORY_CRASHES = 2  # these name their cause
+MIN_LOAD = 8  # with fewer requests, one of them is a likelier cause than their number,
+MIN_LIGHT_CRASHES = 5  # unless there are more crashes than a poison request causes among others
 CRASHED_SHARE = 0.25  # of the groups; a large pool has a few crashes at any load
+NEAR_LIMIT = 0.75  # of a limit; gateways round their shares down, and slots take a moment to refill
 # Between two raises, by the number of crashes that raising has caused. The first verdict may be wrong, so it ends soon.
 RAISE_SECONDS = (30.0, 600.0, 1800.0)
 END_FACTOR = 1.5  # of the load that crashed; gateways round their shares down, so reaching it proves nothing
@@ -30,20 +30,15 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
     """Return the crashes that call for a lower limit after the last one, or [].
 
     `sustained` is the most requests that one of the `groups` has lately run for a while. `limit` is the present one.
+    Memory grows with the contexts too, so if that ran out, having survived a load proves little.
     """
-
-    def follows_load(crash: Crash) -> bool:
-        if crash.is_out_of_memory:  # memory grows with the contexts too, so surviving a load proves little
-            return crash.load > max(1, sustained // 2)
-        return crash.load > max(1, sustained)
-
     if limit and crashes[-1].load >= max(2, NEAR_LIMIT * limit):  # an engine may bear too much for a while
         return [crashes[-1]]
-    candidates = list(filter(follows_load, crashes))
+    heavy = [crash for crash in crashes if crash.load > max(1, sustained // 2 if crash.is_out_of_memory else sustained)]
     for needed, evidence in (
-        (MIN_MEMORY_CRASHES, [crash for crash in candidates if crash.is_out_of_memory]),
-        (MIN_CRASHES, [crash for crash in candidates if crash.load >= MIN_LOAD]),
-        (MIN_LIGHT_CRASHES, candidates),
+        (MIN_MEMORY_CRASHES, [crash for crash in heavy if crash.is_out_of_memory]),
+        (MIN_CRASHES, [crash for crash in heavy if crash.load >= MIN_LOAD]),
+        (MIN_LIGHT_CRASHES, heavy),
     ):
         if crashes[-1] in evidence and len(evidence) >= max(needed, CRASHED_SHARE * groups):
             return evidence
@@ -51,10 +46,7 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
 
 
 def find_overloads(evidence: Sequence[Crash], sustained: int, *, has_limit: bool) -> list[str]:
-    """Return the launches whose crash the load explains so well that it counts against no request.
-
-    Two crashes are too few, because a poison request that exhausts the memory causes as many.
-    """
+    """Return the launches whose crash counts against no request. Poison that exhausts the memory causes two."""
     launches = [crash.launch for crash in evidence if crash.load > sustained]
     return launches if has_limit or len(launches) >= MIN_CRASHES else []
 
@@ -71,7 +63,3 @@ def lower_limit(crash: Crash, sustained: int) -> int:
 def raise_limit(limit: int) -> int:
     """Add an eighth, so that six steps undo a halving."""
     return limit + max(1, limit // 8)
-
-
-def seconds_until_raise(setbacks: int) -> float:
-    return RAISE_SECONDS[min(setbacks, len(RAISE_SECONDS) - 1)]

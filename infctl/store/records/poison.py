@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from infctl.store.codec import Record
-from infctl.store.stamp import ms_of, text_of
+from infctl.store.stamp import ms_of
 
 
 class CrashVerdict(Record, frozen=True, kw_only=True):
@@ -30,6 +30,7 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     """`tools/crashes/requests/<digest>`: a suspect, whose `marks` pass to a request that is sent again.
 
     `is_refused`: it is poison, and not just one of several likely causes. `stream` and `principal` say who sent it.
+    `rivals` counts the other suspects of the crash that had the most.
     """
 
     digest: str
@@ -43,10 +44,10 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     rivals: int = 0
     refused_until: str = ""  # release 0.4.0 refused a poison request until its record expired
 
-    def find_refusal_end(self, now_ms: float) -> str:
-        """Return until when the request is refused, or "" if it is not."""
-        end = self.refused_until or (self.expires_at if self.is_refused else "")
-        return end if end > text_of(now_ms) else ""
+    @property
+    def refusal_end(self) -> str:
+        """Until when the request is refused or was, or ""."""
+        return self.refused_until or (self.expires_at if self.is_refused else "")
 
 
 class LoadLimitRecord(CrashVerdict, frozen=True, kw_only=True):

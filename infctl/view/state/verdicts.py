@@ -7,7 +7,7 @@ from typing import Literal
 
 from infctl.domain.request.poison import MARKS_FOR_REFUSAL
 from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
-from infctl.store.stamp import now_ms
+from infctl.store.stamp import now_text
 from infctl.view.state.snapshot import Snapshot
 
 
@@ -31,7 +31,7 @@ def _describe_request(name: str, request: PoisonRecord) -> Verdict:
     sender = f" from {request.principal}" if request.principal else ""
     subject = f"a request{sender} for {request.model} with {request.prompt_tokens} prompt tokens"
     hint = f"once the engine is fixed, run infctl delete verdict/{name}"
-    if not request.find_refusal_end(now_ms()):
+    if request.refusal_end <= now_text():
         return Verdict("Isolated", request, f"{subject} avoids the last ready group, because it may crash it", hint)
     why = "it crashes engines" if request.is_refused else "it is one of several that may crash engines"
     return Verdict("Refused", request, f"{subject} is refused, because {why}", hint)

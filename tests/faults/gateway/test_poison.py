@@ -318,21 +318,23 @@ async def test_more_suspects_of_two_gateways_start_apart(tmp_path, count, tokens
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize(("count", "is_replayed"), [(6, False), (10, True)])
-async def test_only_a_burst_is_replayed(tmp_path, count, is_replayed):
-    """The second gateway has a single request of it."""
+@pytest.mark.parametrize("count", [6, 10])
+async def test_requests_that_start_in_a_crash_are_left_to_their_clients(tmp_path, count):
+    """A replay would end a second engine if one is poison. The second gateway has a single one of them."""
     async with running(tmp_path, tuple("abc"), tp=1, sim=("--sim-prefill-rate=500",)) as cluster:
         urls = [(await cluster.spawn_gateway("gw2", "gw2"))[0], *[cluster.url] * (count - 1)]
         await asyncio.sleep(5)
-        requests = (watch(url, body([20 + number] * 300, 10), group="a") for number, url in enumerate(urls))
-        answers = asyncio.gather(*requests)
+        requests = [(url, body([20 + number] * 300, 10)) for number, url in enumerate(urls)]
+        answers = asyncio.gather(*(watch(*request, group="a") for request in requests))
         await asyncio.sleep(0.3)
         (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
-        assert [seen.error is None for seen in await answers] == [is_replayed] * count
+        assert all("was not sent again" in seen.error["message"] for seen in await answers)
+        retries = await asyncio.gather(*(watch(*request) for request in requests))
+        assert [len(seen.ids) for seen in retries] == [10] * count
 
 
 @pytest.mark.simulated
-async def test_batch_is_no_burst(tmp_path):
+async def test_batch_with_a_poison_prompt_costs_one_engine(tmp_path):
     async with running(tmp_path, tuple("abc"), tp=1, sim=(*SIM, "--sim-prefill-rate=500")) as cluster:
         prompts = [[5, POISON, 6], *([20 + number] * 300 for number in range(26))]
         await post(cluster.url, "/v1/completions", {"model": "tiny", "prompt": prompts})

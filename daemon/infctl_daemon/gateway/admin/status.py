@@ -143,7 +143,7 @@ class GatewayStatus:
             launches=self.load.loads(),
             recoveries=list(context.recoveries),
             poison=self.replays.suspects.count_by_model(),
-            crash_loads=self.replays.report_crash_loads(),
+            crash_loads=dict(self.replays.crash_loads),
             avoided=self.load.list_avoided(),
             unregistered=sorted(table.list_unregistered()),
             conversations=self.load.conversations.take_report(),

@@ -72,7 +72,8 @@ class StallHandler:
                 continue
             action = decide(stall, _describe_request(stream, attempt, prefill_rate, unsent[stream]))
             if action is Action.FAIL:
-                self._replays.suspects.on_hang(stream, launch)
+                self._replays.suspects.add_crash(stream, launch, stream.placement.group, is_starting=True)
+                self._replays.suspects.judge(launch, [stream], why)  # or copies would hang one engine after another
                 self._context.counters["poison"] += 1
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(

@@ -178,7 +178,6 @@ class Dispatcher(StreamObserver):
         if move.source is Source.NONE:
             preparation.choice = structs.replace(choice, sliced=True)
             stream.placement = structs.replace(stream.placement, routing=preparation.choice)
-        self.replays.suspects.note_sent(stream)
         return Queued()
 
     def _can_slice(self, stream: Stream, route: Route) -> bool:
@@ -192,7 +191,7 @@ class Dispatcher(StreamObserver):
         if stream.tokens and (needed := required(stream.job.sampling)):
             message += f" with the capabilities {', '.join(sorted(needed))}"
         if error is ErrorType.UNAVAILABLE and self.replays.suspects.find_barred_launches(stream):
-            message = f"{BARRED} (digest {self.replays.suspects.history.digest(stream)})"
+            message = f"{BARRED} (digest {self.replays.suspects.digest(stream)})"
         return ev.NoWorker(effect.epoch, error, message, from_start=self.router.restart_helps(stream, effect))
 
     def _check_route(
@@ -298,7 +297,6 @@ class Dispatcher(StreamObserver):
     def _record_sent(self, attempt: Attempt) -> None:
         table = self.table
         self.replays.remove_waiting(attempt.stream)
-        self.replays.suspects.note_sent(attempt.stream)
         for launch in attempt.launches:
             self.breakers.sent(launch)
             count, _ = table.dispatched.get(launch, (0, 0.0))

@@ -18,7 +18,6 @@ from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.conversations import Conversations
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 
 log = structlog.get_logger()
 MAX_PEERS = 1024  # 32 gateways with the most workers
@@ -33,7 +32,6 @@ class PeerState:
         context: GatewayContext,
         table: RoutingTable,
         admission: Admission,
-        replays: ReplayQueue,
         conversations: Conversations,
         store: Store,
     ) -> None:
@@ -41,7 +39,6 @@ class PeerState:
         self._context = context
         self._table = table
         self._admission = admission
-        self._replays = replays
         self._store = store
         self._reports: dict[str, PeerReport] = {}
 
@@ -49,12 +46,11 @@ class PeerState:
         await follow(self._store, self._context.keys.gateways, self._replace, self._on_events)
 
     def refresh(self) -> None:
-        """Recompute the peers' load, and pass it to routing, replays and admission."""
+        """Recompute the peers' load, and pass it to routing and admission."""
         since = self._context.now() - LOST_PEER_SECONDS
         self._context.lost_peers = {address: at for address, at in self._context.lost_peers.items() if at > since}
         peer_load = combine_reports(self._reports, self._context.name, self._context.now())
         self._table.update_peers(peer_load)
-        self._replays.update_peers(peer_load)
         self._admission.update_peers(peer_load.gateways)
 
     def _on_events(self, events: tuple[WatchEvent, ...]) -> None:

@@ -8,8 +8,10 @@ broken connection or the notice comes first. The rules are in `domain.routing.re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import structlog
 
@@ -19,13 +21,12 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import is_movable
 from infctl.domain.request.poison import has_just_started
-from infctl.domain.routing.peer_load import ALONE, PeerLoad
 from infctl.domain.routing.replay_budget import MIN_SAMPLE_TOKENS, BestRate, in_time, urgency
 from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.metrics import BROKEN
+from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.suspects import Suspects
-from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
@@ -34,7 +35,6 @@ PEER_REPORT_WAIT = 0.5  # seconds that a likely cause waits for other gateways' 
 REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
 STALL_NOTICE_WINDOW = 30.0  # or a stall: SGLang dies 4 s after a segfault, and later if it dumps core
-MAX_LAUNCHES = 256  # launches whose broken connections are tracked
 
 
 def _urgency_of(stream: Stream) -> tuple[int, int]:
@@ -42,114 +42,84 @@ def _urgency_of(stream: Stream) -> tuple[int, int]:
 
 
 class _Break(NamedTuple):
+    """A stream has lost an engine, and a notice may yet explain that. One that `is_held` waits for it."""
+
     expires_at: float
-    generated: int
-
-
-def _count_generated(stream: Stream) -> int:
-    return stream.state.committed - stream.attempt.base if stream.attempt else 0
+    is_held: bool = False
 
 
 class ReplayQueue:
-    """`on_crash` gets each unexplained exit, and how many streams all gateways had on that engine."""
+    """`crash_loads` tells other gateways how many streams this one had on the launches that have just crashed."""
 
-    def __init__(
-        self,
-        context: GatewayContext,
-        registry: StreamRegistry,
-        suspects: Suspects,
-        on_crash: Callable[[FaultNotice, int], None],
-    ) -> None:
+    def __init__(self, context: GatewayContext, suspects: Suspects, load_limits: LoadLimits) -> None:
         self._context = context
-        self._registry = registry
         self.suspects = suspects
-        self._on_crash = on_crash
-        self._peers = ALONE
-        self._breaks: dict[str, dict[str, _Break]] = {}  # by launch and stream, the oldest first
-        self._awaiting_notice: dict[str, list[tuple[Stream, ev.AttemptBroken]]] = {}
+        self._load_limits = load_limits
+        self.crash_loads: dict[str, int] = {}
+        self._breaks: WeakKeyDictionary[Stream, dict[str, _Break]] = WeakKeyDictionary()  # and by launch
         self._prefill_rates: dict[str, BestRate] = {}
         self._waiting: dict[str, tuple[Stream, Epoch]] = {}
         self._is_wake_scheduled = False
-        self._crash_loads: dict[str, int] = {}  # by launch
 
     # losing a worker
     def in_order(self, streams: Iterable[Stream]) -> list[Stream]:
         return sorted(streams, key=_urgency_of)
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
-        """Fail over after a broken connection.
-
-        A stream first waits briefly for the fault notice if it could be blamed, or would end before it got one.
-        """
-        launch = event.launch
-        state = stream.state
+        """Fail over after a broken connection. A stream that could be blamed, or would end, waits for the notice."""
         if event.kind is Break.REFUSED and not event.spends:  # the engine never saw it
             stream.feed(event)
             return
-        self._note_break(stream, launch, NOTICE_WINDOW)
-        could_be_blamed = has_just_started(_count_generated(stream)) or stream in self.suspects.evidence
-        if not could_be_blamed and (is_movable(state) or state.restartable):
+        could_be_blamed = has_just_started(len(stream.tokens)) or stream in self.suspects.crashes
+        is_held = could_be_blamed or not (is_movable(stream.state) or stream.state.restartable)
+        self._breaks.setdefault(stream, {})[event.launch] = _Break(self._context.now() + NOTICE_WINDOW, is_held)
+        if is_held:
+            asyncio.get_running_loop().call_later(NOTICE_WAIT, self._on_notice_timeout, stream, event)
+        else:
             stream.feed(event)
-            return
-        if launch not in self._awaiting_notice:
-            self._awaiting_notice[launch] = []
-            asyncio.get_running_loop().call_later(NOTICE_WAIT, self._on_notice_timeout, launch)
-        self._awaiting_notice[launch].append((stream, event))
 
     def on_leaving_stall(self, stream: Stream, launch: str) -> None:
         """A crash looks like a stall at first, and still counts against the streams that leave meanwhile."""
-        if _count_generated(stream):  # one without a token leaves early only if it came after the stall began
-            self._note_break(stream, launch, STALL_NOTICE_WINDOW)
+        if stream.attempt and len(stream.tokens) > stream.attempt.base:  # or it came after the stall had begun
+            self._breaks.setdefault(stream, {})[launch] = _Break(self._context.now() + STALL_NOTICE_WINDOW)
 
-    def _note_break(self, stream: Stream, launch: str, seconds: float) -> None:
-        now = self._context.now()
-        if launch not in self._breaks and len(self._breaks) >= MAX_LAUNCHES:
-            del self._breaks[next(iter(self._breaks))]
-        breaks = self._breaks.setdefault(launch, {})
-        while breaks and now >= breaks[oldest := next(iter(breaks))].expires_at:
-            del breaks[oldest]  # a live worker may keep breaking connections
-        breaks.pop(stream.id, None)
-        breaks[stream.id] = _Break(now + seconds, _count_generated(stream))
-
-    def _on_notice_timeout(self, launch: str) -> None:
-        for stream, event in self._awaiting_notice.pop(launch, ()):
+    def _on_notice_timeout(self, stream: Stream, event: ev.AttemptBroken) -> None:
+        if (broken := self._breaks[stream].get(event.launch)) is not None:
+            self._breaks[stream][event.launch] = broken._replace(is_held=False)
             stream.feed(event)
 
-    def on_launch_ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
+    def on_launch_ended(self, notice: FaultNotice, running: Sequence[Stream]) -> None:
         """Fail over the streams of an ended launch, except those that must not go on after its crash."""
         launch = notice.launch
-        held = [stream for stream, _ in self._awaiting_notice.pop(launch, ())]
-        generated = {stream: _count_generated(stream) for stream in (*held, *running)}
-        if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
-            self._context.metrics.count(BROKEN, Break.FAULT, by=len(generated.keys() - held))
-        breaks = self._breaks.pop(launch, {})
-        if not is_unexplained(notice.reason, notice.precedence):
-            self._fail_over(notice, generated)
-            return
         now = self._context.now()
-        streams = self._registry.streams
-        for stream_id, broken in breaks.items():
-            if (stream := streams.get(stream_id)) is not None and now < broken.expires_at:
-                generated[stream] = max(broken.generated, generated.get(stream, 0))
-        likely_causes = self.suspects.on_crash(launch, notice.group, generated)
-        load = self._crash_loads[launch] = len(generated)
-        loop = asyncio.get_running_loop()
-        loop.call_later(REPORT_SECONDS, self._crash_loads.pop, launch, None)
+        breaks = {stream: lost.pop(launch) for stream, lost in self._breaks.items() if launch in lost}
+        held = [stream for stream, broken in breaks.items() if broken.is_held]
+        left = [stream for stream, broken in breaks.items() if now < broken.expires_at and not stream.ended.is_set()]
+        streams = list(dict.fromkeys((*held, *running, *left)))
+        if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
+            self._context.metrics.count(BROKEN, Break.FAULT, by=len(set(running).difference(held)))
+        if not is_unexplained(notice.reason, notice.precedence):
+            self._fail_over(notice, streams)
+            return
+        add_crash = partial(self.suspects.add_crash, launch=launch, group=notice.group)
+        is_likely = {stream: add_crash(stream, is_starting=has_just_started(len(stream.tokens))) for stream in streams}
+        self.crash_loads[launch] = len(streams)
         self.suspects.table.publish_soon()
-        if self._peers.gateways <= 1:
-            self._judge_crash(notice, load, likely_causes)
-        else:
-            loop.call_later(PEER_REPORT_WAIT, self._judge_crash, notice, load, likely_causes)
-        self._fail_over(notice, [stream for stream in generated if stream not in likely_causes])
+        loop = asyncio.get_running_loop()
+        loop.call_later(REPORT_SECONDS, self.crash_loads.pop, launch, None)
+        loop.call_later(PEER_REPORT_WAIT, self._judge_crash, notice, len(streams), list(filter(is_likely.get, streams)))
+        self._fail_over(notice, [stream for stream in streams if not is_likely[stream]])
 
-    def _judge_crash(self, notice: FaultNotice, own_load: int, likely_causes: Iterable[Stream]) -> None:
+    def _judge_crash(self, notice: FaultNotice, own_load: int, likely_causes: list[Stream]) -> None:
+        self._load_limits.on_crash(notice, own_load)  # the load may explain it
         why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
-        self._on_crash(notice, own_load + self._peers.load.get(notice.launch, 0))  # the load may explain it
-        errors = {stream: self.suspects.judge(stream, why) for stream in likely_causes}
+        errors = self.suspects.judge(notice.launch, likely_causes, why)
         for stream, error in errors.items():
-            if error is not None:
-                stream.feed(error)
-        self._fail_over(notice, [stream for stream, error in errors.items() if error is None])
+            if error.is_proven:
+                self._context.counters["poison"] += 1
+                log.error("stream.poison", stream=stream.id, why=why)
+            stream.feed(error)
+        self._fail_over(notice, [stream for stream in likely_causes if stream not in errors])
 
     def _fail_over(self, notice: FaultNotice, streams: Iterable[Stream]) -> None:
         for stream in self.in_order(streams):
@@ -198,14 +168,6 @@ class ReplayQueue:
             _, epoch = waiting[stream.id]
             if stream.state.epoch == epoch and stream.state.waiting:
                 stream.feed(ev.TimerFired("retry", epoch))
-
-    # exchange with other gateways
-    def update_peers(self, peer_load: PeerLoad) -> None:
-        self._peers = peer_load
-
-    def report_crash_loads(self) -> dict[str, int]:
-        """Return how many streams this gateway had on the launches that have just crashed."""
-        return dict(self._crash_loads)
 
     def stats(self) -> dict[str, Any]:
         return {"waiting": len(self._waiting), **self.suspects.stats()}

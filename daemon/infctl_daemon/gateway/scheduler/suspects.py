@@ -1,27 +1,38 @@
-"""Blames streams for crashes, and says where a suspect may run. The rules are in `domain.request.poison`."""
+"""Blames requests for crashes, and says where a suspect may run. The rules are in `domain.request.poison`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+import hashlib
+from collections import deque
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+import msgspec
 import structlog
+from msgspec.structs import replace
 
 from infctl.domain.ids import request_of
 from infctl.domain.model import Endpoint, EndpointState
 from infctl.domain.request import events as ev
-from infctl.domain.request.poison import MARKS_FOR_REFUSAL, UNMARKED, PoisonCounts, Suspect, add_crash, has_just_started
+from infctl.domain.request import poison
+from infctl.domain.request.poison import MARKS_FOR_REFUSAL, MAX_LAUNCHES, PoisonCounts, has_just_started
 from infctl.domain.routing.trial import WATCH_FOR
+from infctl.store.records.poison import PoisonRecord
+from infctl.store.stamp import now_ms, text_of
+from infctl_daemon.gateway.auth.principal import ROLLOUT_PROBE
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
+MAX_RECORDS = 4096  # the streams of several full decode nodes
+MAX_EXPLAINED = 256  # more crashes than a waiting request outlasts
+RENEW_SECONDS = 300.0  # at most one write in this time, however often a refused request comes
 MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
 START_SECONDS = MAX_WAIT_SECONDS / 12  # one such prefill, so that a suspect has crashed or passed before the next
 MAX_DELAY_SECONDS = 3 * START_SECONDS  # few crashes have over four suspects, and their clients may have left
@@ -29,163 +40,205 @@ BARRED = "it may have crashed an engine, so it does not go to the last ready gro
 NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
 
 
-def _log_suspect(stream: Stream, suspect: Suspect) -> None:
-    request_id = request_of(stream.id) or stream.id
-    log.info("stream.suspected", request_id=request_id, marks=suspect.marks, launches=suspect.launches)
-
-
 @dataclass(eq=False)
 class Suspects(StreamObserver):
-    """`evidence` has the streams that were in a crash, or whose request was. Their clients may have left by then."""
+    """`verdicts` has the suspects of all gateways by their digests, so that sending one again buys no more crashes.
+
+    `crashes` has the launches that crashed under one of our streams, or under an earlier copy of its request.
+    """
 
     context: GatewayContext
     table: RoutingWatcher
     launches: LaunchWatch
-    history: CrashHistory
-    evidence: WeakKeyDictionary[Stream, Suspect] = field(default_factory=WeakKeyDictionary)
-    _last_sent: dict[str, Stream] = field(default_factory=dict)  # by model
-    _waiting_since: dict[Stream, float] = field(default_factory=dict)
+    verdicts: VerdictStore[PoisonRecord]
+    crashes: WeakKeyDictionary[Stream, tuple[str, ...]] = field(default_factory=WeakKeyDictionary)
+    _explained: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_EXPLAINED))  # launches
+    _digests: WeakKeyDictionary[Stream, str] = field(default_factory=WeakKeyDictionary)
     _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
-    def is_suspected(self, stream: Stream) -> bool:
-        return stream in self.evidence and self.evidence[stream].is_suspected(len(stream.tokens))
+    # records
+    def digest(self, stream: Stream) -> str:
+        """Identify what the engine gets, apart from the seed, which the gateway may have drawn."""
+        if stream not in self._digests:
+            request = stream.job.request
+            sampling = {name: value for name, value in request.sampling.items() if name != "sampling_seed"}
+            content = request.model, sampling, request.max_new, request.extra, list(stream.job.prompt_ids)
+            self._digests[stream] = hashlib.sha256(msgspec.json.encode(content)).hexdigest()[:32]
+        return self._digests[stream]
 
-    def _refresh(self, stream: Stream, new_crash: str = "") -> Suspect:
-        """Apply what the cluster knows. A stream that is under way has nothing to do with its copies' crashes."""
-        suspect = self.evidence.get(stream, UNMARKED)
-        if has_just_started(len(stream.tokens)) or self.is_suspected(stream):
-            if (record := self.history.find(stream)) is not None:
-                is_new_copy = suspect is UNMARKED and record.marks > 0
-                suspect = Suspect(record.launches, record.marks, suspect.tokens, record.group, record.rivals)
-                if is_new_copy:
-                    _log_suspect(stream, suspect)
-            elif suspect.marks:  # a copy has finished, the template has changed, or an operator has cleared it
-                suspect = replace(suspect, marks=0)
-        if suspect is not UNMARKED:
-            suspect = self.evidence[stream] = suspect.without(self.history.list_explained_launches(new_crash))
-        return suspect
+    def _find_record(self, stream: Stream) -> PoisonRecord | None:
+        """A record ends with the template whose engines crashed. Comparing lengths first spares most of the hashing."""
+        lengths = (record.prompt_tokens for record in self.verdicts.records.values())
+        may_be_known = stream in self._digests or stream.job.prompt_tokens in lengths
+        if not may_be_known or (record := self.verdicts.records.get(self.digest(stream))) is None:
+            return None
+        templates = {"", *(group.template_hash for group in self.launches.groups.values())}
+        has_expired = self.verdicts.seconds_until(record.digest, record.expires_at) <= 0
+        return record if record.template_hash in templates and not has_expired else None
+
+    def _find_suspect(self, stream: Stream) -> PoisonRecord | None:
+        """Return the stream's record for as long as it is a suspect, which ends with its first decode step."""
+        record = self._find_record(stream) if stream in self.crashes and has_just_started(len(stream.tokens)) else None
+        return record if record and record.marks else None
+
+    def _count_refusal_seconds(self, record: PoisonRecord) -> float:
+        return max(0.0, self.verdicts.seconds_until(record.digest, record.refusal_end))
+
+    def _remember(self, stream: Stream, group: str, marks: int) -> None:
+        """Store its crashes, unless that adds no evidence. If a rollout's probe crashes, the template is at fault."""
+        known = self._find_record(stream)
+        is_known = known and (self.crashes[stream][-1] in known.launches or self._count_refusal_seconds(known))
+        if is_known or stream.caller.principal is ROLLOUT_PROBE:
+            return
+        records = self.verdicts.records
+        if known is None and len(records) >= MAX_RECORDS:
+            self.verdicts.delete(min(records, key=lambda digest: (records[digest].marks, records[digest].at)))
+        spec = self.launches.groups.get(group)
+        record = PoisonRecord(
+            digest=self.digest(stream), model=stream.job.request.model, prompt_tokens=stream.job.prompt_tokens,
+            output_tokens=len(stream.tokens), stream=stream.id, principal=stream.caller.principal.name,
+            launches=self.crashes[stream], marks=marks, rivals=known.rivals if known else 0,
+            group=group, template_hash=spec.template_hash if spec else "",
+        )  # fmt: skip
+        self._put(record)
+
+    def _put(self, record: PoisonRecord) -> PoisonRecord:
+        if record.marks >= MARKS_FOR_REFUSAL:
+            seconds = poison.choose_refusal_seconds(record.marks, is_poison=record.is_refused)
+            record = replace(record, refused_until=text_of(now_ms() + 1000 * seconds))
+        return self.verdicts.put(record.digest, record)
 
     # crashes
-    def on_crash(self, launch: str, group: str, generated: Mapping[Stream, int]) -> list[Stream]:
-        """Add a crash to the streams that had `generated` so many tokens there. Return those to `judge`."""
-        for stream, count in generated.items():
-            before = self._refresh(stream, launch)
-            self.evidence[stream] = add_crash(before, launch, group, generated=count, tokens=len(stream.tokens))
-            self._waiting_since.pop(stream, None)
-            self._starts_at.pop(stream, None)
-        marked = [stream for stream in generated if self.evidence[stream].marks]
-        refused = [stream for stream in marked if self.evidence[stream].marks >= MARKS_FOR_REFUSAL]
-        for stream in refused or marked:
-            if refused:
-                self._refused.add(stream.job.request.model, self.context.now())
-            self.history.remember(stream, self.evidence[stream])
-            _log_suspect(stream, self.evidence[stream])
-        if refused:
-            return refused
-        return [stream for stream in generated if self.evidence[stream].marks or self.evidence[stream].has_recurred]
+    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> bool:
+        """Count a crash against a stream that was in it. Return whether it is a likely cause, and must be judged."""
+        record = self._find_record(stream) if is_starting or stream in self.crashes else None
+        marks_before = record.marks if record else 0
+        earlier = record.launches if record and is_starting else self.crashes.get(stream, ())
+        if marks_before < MARKS_FOR_REFUSAL:  # or it is itself what explains them
+            earlier = tuple(crashed for crashed in earlier if crashed not in self._explained)
+        crashes = self.crashes[stream] = tuple(dict.fromkeys((*earlier, launch)))[-MAX_LAUNCHES:]
+        if marks := poison.count_marks(marks_before, len(crashes), is_starting=is_starting):
+            self._remember(stream, group, marks)
+            _log_suspect(stream, marks, crashes)
+        if marks >= MARKS_FOR_REFUSAL:
+            self._refused.add(stream.job.request.model, self.context.now())
+        return is_starting or len(crashes) > 1  # two crashes are rarely chance, and a replay may cost a third engine
 
-    def on_hang(self, stream: Stream, launch: str) -> None:
-        """Mark a stream that fails for a stall, so that sending it again cannot hang one engine after another."""
-        self.on_crash(launch, stream.placement.group, {stream: 0})
-        self.history.confirm(stream)
+    def _list_refused(self, launch: str) -> list[PoisonRecord]:
+        records = self.verdicts.records.values()
+        return [record for record in records if record.marks >= MARKS_FOR_REFUSAL and launch in record.launches[-1:]]
 
-    def judge(self, stream: Stream, why: str) -> ev.Condemned | None:
-        """Return the error of a likely cause that must not go on. Other gateways' suspects must be stored by now."""
-        self.history.store_rivals(stream)
-        if self.history.confirm(stream):
-            self.context.counters["poison"] += 1
-            log.error("stream.poison", stream=stream.id, why=why)
-        if (refusal := self.find_refusal(stream)) is not None:
-            return ev.Condemned(f"{why}; {refusal.why}", refusal.is_proven)
-        has_recurred = self.evidence.get(stream, UNMARKED).has_recurred
-        if has_recurred or (self.is_suspected(stream) and not self._may_replay(stream)):
-            return ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
-        return None
+    def find_culprit(self, launch: str) -> PoisonRecord | None:
+        """Return the request that stands out as the cause of this crash: the only one that it has got refused."""
+        refused = self._list_refused(launch)
+        return refused[0] if len(refused) == 1 and poison.is_poison(refused[0].marks, refused[0].rivals) else None
 
-    def _may_replay(self, stream: Stream) -> bool:
-        """Its client may never send it again, and then a replay is the only cause of a second crash."""
-        would_lose_output = not has_just_started(len(stream.tokens))
-        return self._has_several_groups(stream) and (would_lose_output or self.evidence[stream].is_one_of_many)
+    def excuse(self, launches: Collection[str], *, ends_refusals: bool) -> None:
+        """Clear the suspects of crashes that the load or a refused request explains."""
+        self._explained.extend([launch for launch in launches if launch not in self._explained])
+        for record in list(self.verdicts.records.values()):
+            is_explained = record.launches and record.launches[-1] in launches
+            if is_explained and (ends_refusals or record.marks < MARKS_FOR_REFUSAL):
+                self.verdicts.delete(record.digest)
+
+    def judge(self, launch: str, likely_causes: Sequence[Stream], why: str) -> dict[Stream, ev.Condemned]:
+        """Return the errors of those that must not go on. Other gateways' suspects must be stored by now."""
+        explained = {crashed for record in self._list_refused(launch) for crashed in record.launches}
+        self.excuse(sorted(explained), ends_refusals=False)
+        suspects = sum(record.marks > 0 and launch in record.launches for record in self.verdicts.records.values())
+        culprit = self.find_culprit(launch)
+        errors = {}
+        for stream in likely_causes:
+            record = self._find_record(stream)
+            if record and record is culprit and not record.is_refused:
+                record = self._put(replace(record, is_refused=True))
+            elif record and suspects - 1 > record.rivals:
+                record = self._put(replace(record, rivals=suspects - 1))
+            if record and (refusal := self._refuse(record, f"{why}; ")):
+                errors[stream] = refusal
+            elif launch not in self._explained:
+                errors[stream] = ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
+        return errors
 
     # routing
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
-        """Call this before each attempt. A copy of a suspect gets its marks here."""
-        self._refresh(stream)
-        return self.history.find_refusal(stream) if self.is_suspected(stream) else None
+        """Call this before each attempt. A new copy of a request takes over its crashes here."""
+        if not has_just_started(len(stream.tokens)) or (record := self._find_record(stream)) is None:
+            return None
+        if record.marks and stream not in self.crashes:
+            _log_suspect(stream, record.marks, record.launches)
+        self.crashes[stream] = record.launches
+        return self._refuse(record)
+
+    def _refuse(self, record: PoisonRecord, prefix: str = "") -> ev.Condemned | None:
+        """A record lasts while its request keeps coming, so that the next refusal is longer."""
+        if not (seconds := self._count_refusal_seconds(record)):
+            return None
+        end = text_of(now_ms() + 1000 * seconds)
+        if -self.verdicts.seconds_until(record.digest, record.at) > RENEW_SECONDS:
+            self.verdicts.put(record.digest, replace(record, refused_until=end))
+        deed = "has crashed engines" if record.is_refused else "was one of several that may have crashed engines"
+        why = f"{prefix}this request {deed}, and is refused until {end} (digest {record.digest})"
+        return ev.Condemned(why, is_proven=record.is_refused)
 
     def find_barred_launches(self, stream: Stream) -> Sequence[str]:
         """Keep suspects from the oldest ready launch. All gateways choose the same, so it outlasts any of them."""
-        if not (self.is_suspected(stream) and self._has_several_groups(stream)):
+        suspect = self._find_suspect(stream)
+        if suspect is None or not self.launches.has_several_groups(suspect.model, self._find_role(suspect)):
             return ()
-        endpoints = self._list_endpoints(stream)
-        return [min(endpoints, key=self._order_by_age).launch] if endpoints else ()
+        return [endpoint.launch for endpoint in sorted(self._list_endpoints(suspect), key=self._order_by_age)[:1]]
 
-    def _list_endpoints(self, stream: Stream) -> list[Endpoint]:
-        role = self._find_role(stream)
-        of_model = (endpoint for endpoint in self.table.endpoints() if endpoint.model == stream.job.request.model)
-        return [endpoint for endpoint in of_model if role in ("", endpoint.role)]
+    def _find_role(self, suspect: PoisonRecord) -> str:
+        """Return the role of the group that crashed, or "" if that group is gone."""
+        return group.role if (group := self.launches.groups.get(suspect.group)) else ""
+
+    def _list_endpoints(self, suspect: PoisonRecord) -> list[Endpoint]:
+        of_model = (endpoint for endpoint in self.table.endpoints() if endpoint.model == suspect.model)
+        return [endpoint for endpoint in of_model if self._find_role(suspect) in ("", endpoint.role)]
 
     def _order_by_age(self, endpoint: Endpoint) -> tuple[bool, str, str]:
         generation = self.launches.generations.get(endpoint.group)
         return endpoint.state is not EndpointState.READY, generation.at if generation else "", endpoint.launch
 
-    def _find_role(self, stream: Stream) -> str:
-        """Return the role of the group that crashed, or "" if that group is gone."""
-        group = self.launches.groups.get(self.evidence[stream].group)
-        return group.role if group else ""
-
-    def _has_several_groups(self, stream: Stream) -> bool:
-        return self.launches.has_several_groups(stream.job.request.model, self._find_role(stream))
-
     def must_wait(self, stream: Stream) -> bool:
         """Suspects start one after another, so that a second crash does not get innocent ones refused."""
-        if not self.is_suspected(stream):
+        if (suspect := self._find_suspect(stream)) is None:
             return False
-        now = self.context.now()
-        if self._is_early(stream, now):
-            return True
-        ahead = self._last_sent.get(stream.job.request.model)
-        if ahead is None or ahead is stream or not self._is_starting(ahead):
-            self._waiting_since.pop(stream, None)
-            return False
-        return now - self._waiting_since.setdefault(stream, now) < MAX_WAIT_SECONDS
-
-    def _is_early(self, stream: Stream, now: float) -> bool:
-        """Other gateways' suspects come at the same moment, so each has a delay, in an order that all share."""
-        if self.table.cluster_load.peer_load.gateways <= 1 or self.evidence[stream].is_one_of_many:
-            return False
-        ready = {endpoint.launch for endpoint in self._list_endpoints(stream) if endpoint.state is EndpointState.READY}
+        ready = {endpoint.launch for endpoint in self._list_endpoints(suspect) if endpoint.state is EndpointState.READY}
         if ready.issubset(self.find_barred_launches(stream)):
-            self._starts_at.pop(stream, None)  # the delay begins when it has a group
+            self._starts_at.pop(stream, None)  # its delay begins when it has a group
             return False
         if stream not in self._starts_at:
-            rivals = self.history.list_rivals(stream)
-            place = sum(rival.digest < self.history.digest(stream) for rival in rivals)
-            self._starts_at[stream] = now + place * min(START_SECONDS, MAX_DELAY_SECONDS / max(1, len(rivals)))
-        return now < self._starts_at[stream]
+            self._starts_at[stream] = self.context.now() + self._choose_delay(suspect)
+        seconds_late = self.context.now() - self._starts_at[stream]
+        models_starting = (other.job.request.model for other in self._list_starting() if other is not stream)
+        return seconds_late < 0 or (seconds_late < MAX_WAIT_SECONDS and suspect.model in models_starting)
 
-    def _is_starting(self, stream: Stream) -> bool:
-        return self.is_suspected(stream) and (stream.attempt is not None or stream.preparation is not None)
+    def _choose_delay(self, suspect: PoisonRecord) -> float:
+        """Other gateways' suspects come at the same moment, so each has a delay, in an order that all share."""
+        if self.table.cluster_load.peer_load.gateways <= 1:
+            return 0.0
+        others = (record for record in self.verdicts.records.values() if record.marks == 1 and record is not suspect)
+        rivals = [record.digest for record in others if record.launches[-1:] == suspect.launches[-1:]]
+        place = sum(rival < suspect.digest for rival in rivals)
+        return place * min(START_SECONDS, MAX_DELAY_SECONDS / max(1, len(rivals)))
 
-    def note_sent(self, stream: Stream) -> None:
-        if self.is_suspected(stream):
-            self._last_sent[stream.job.request.model] = stream
+    def _list_starting(self) -> list[Stream]:
+        sent = (stream for stream in self._starts_at if stream.attempt or stream.preparation)
+        return [stream for stream in sent if self._find_suspect(stream)]
 
     def closed(self, stream: Stream) -> None:
-        model = stream.job.request.model
-        if stream.finish_reason and model in self._finished and not stream.caller.pin:
-            self._finished[model] += 1
-        if (suspect := self.evidence.pop(stream, None)) is None:
-            return
-        self._waiting_since.pop(stream, None)
-        if self._last_sent.get(model) is stream:
-            del self._last_sent[model]
-        if stream.finish_reason:
-            self.history.clear(stream)
-        elif suspect.launches and not suspect.marks and stream.state.owned:  # its client may send it again
-            self.history.remember(stream, suspect)
+        if stream.finish_reason and stream.job.request.model in self._finished and not stream.caller.pin:
+            self._finished[stream.job.request.model] += 1
+        if stream in self.crashes and stream.finish_reason:
+            record = self._find_record(stream)
+            if record is not None and not (record.is_refused and self._count_refusal_seconds(record)):
+                self.verdicts.delete(record.digest)
+        elif (crashes := self.crashes.get(stream)) and crashes[-1] not in self._explained and stream.state.owned:
+            self._remember(stream, stream.placement.group, 0)  # its client may send it again
+        self.crashes.pop(stream, None)
 
     # reports
     def count_by_model(self) -> dict[str, PoisonCounts]:
@@ -195,8 +248,11 @@ class Suspects(StreamObserver):
         return {model: PoisonCounts(count, self._finished[model]) for model, count in refused.items()}
 
     def stats(self) -> dict[str, object]:
-        starting = [stream.attempt for stream in self._last_sent.values() if self.is_suspected(stream)]
         return {
-            "suspects": sum(self.is_suspected(stream) and not stream.ended.is_set() for stream in self.evidence),
-            "trials": {attempt.placement.launch: 1 for attempt in starting if attempt is not None},
+            "suspects": sum(not stream.ended.is_set() for stream in self.crashes if self._find_suspect(stream)),
+            "trials": {stream.attempt.placement.launch: 1 for stream in self._list_starting() if stream.attempt},
         }
+
+
+def _log_suspect(stream: Stream, marks: int, launches: Sequence[str]) -> None:
+    log.info("stream.suspected", request_id=request_of(stream.id) or stream.id, marks=marks, launches=launches)

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Delete, KeyValue, Store, WatchEvent
-from infctl.store import stamp
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.records.poison import CrashVerdict
+from infctl.store.stamp import ms_of, now_ms, now_text, text_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.journal.writer import JournalWriter
@@ -37,26 +37,24 @@ class VerdictStore(Generic[Verdict]):
     on_change: Callable[[], None] = lambda: None
     _clock_offsets: dict[str, float] = field(default_factory=dict)  # by name: its writer's clock less our monotonic one
 
-    def read_clock(self, name: str) -> float:
-        """Return the time in ms for a record's deadlines: on its writer's clock, since ours may differ or jump."""
+    def seconds_until(self, name: str, stamp: str) -> float:
+        """Read one of a record's times on its writer's clock, since ours may differ or jump. A missing one is past."""
         offset = self._clock_offsets.get(name)
-        return stamp.now_ms() if offset is None else offset + 1000 * time.monotonic()
-
-    def _note_written(self, name: str) -> None:
+        writer_ms = now_ms() if offset is None else offset + 1000 * time.monotonic()
         with contextlib.suppress(ValueError):
-            self._clock_offsets[name] = stamp.ms_of(self.records[name].at) - 1000 * time.monotonic()
+            return (ms_of(stamp) - writer_ms) / 1000
+        return 0.0
 
-    def put(self, name: str, record: Verdict) -> None:
-        now_ms = stamp.now_ms()
-        record = replace(record, at=stamp.text_of(now_ms), expires_at=stamp.text_of(now_ms + 1000 * TTL_SECONDS))
+    def put(self, name: str, record: Verdict) -> Verdict:
+        record = replace(record, at=now_text(), expires_at=text_of(now_ms() + 1000 * TTL_SECONDS))
         self.records[name] = record
-        self._note_written(name)
+        self._clock_offsets[name] = now_ms() - 1000 * time.monotonic()
         self.writer.put(self.prefix + name, encode(record), self.lease)
         self.on_change()
+        return record
 
     def delete(self, name: str) -> None:
         del self.records[name]
-        self._clock_offsets.pop(name, None)
         self.writer.discard(self.prefix + name)
         self.context.spawn(self._delete_key(self.prefix + name))
         self.on_change()
@@ -76,11 +74,9 @@ class VerdictStore(Generic[Verdict]):
         for change in changes:
             name = change.key.removeprefix(self.prefix)
             self.records.pop(name, None)
-            if change.value is not None:
-                with contextlib.suppress(BadRecord):
-                    self.records[name] = decode(self.record_type, change.value)
-                    if isinstance(change, WatchEvent):  # a listed record may be of any age
-                        self._note_written(name)
-        for name in self._clock_offsets.keys() - self.records.keys():
-            del self._clock_offsets[name]
+            with contextlib.suppress(BadRecord, ValueError):  # a deleted key has no record
+                self.records[name] = decode(self.record_type, change.value or b"")
+                if isinstance(change, WatchEvent):  # a listed record may be of any age
+                    self._clock_offsets[name] = ms_of(self.records[name].at) - 1000 * time.monotonic()
+        self._clock_offsets = {name: offset for name, offset in self._clock_offsets.items() if name in self.records}
         self.on_change()

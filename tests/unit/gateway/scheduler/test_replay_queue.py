@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -15,16 +17,13 @@ from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.phases import Phase
-from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS, PROOF_TOKENS
+from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
 from infctl.domain.routing.admission import Priority
-from infctl.domain.routing.peer_load import PeerLoad
-from infctl.store import stamp
 from infctl.store.records.cluster import FaultNotice
 from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.scheduler import replay_queue as module
-from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.suspects import Suspects
@@ -32,6 +31,12 @@ from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 from tests.unit.gateway.delivery.test_readers import context
 
 E2 = Epoch(1, 2)
+JUDGING_SECONDS = 0.01
+
+
+@pytest.fixture(autouse=True)
+def judge_soon(monkeypatch):
+    monkeypatch.setattr(module, "PEER_REPORT_WAIT", JUDGING_SECONDS)
 
 
 class Gateway:
@@ -49,16 +54,16 @@ class Gateway:
         verdicts = verdicts or VerdictStore(
             Mock(spawn=lambda call: call.close()), Mock(), Mock(), Mock(), "", PoisonRecord
         )
-        self.history = CrashHistory(verdicts, launches)
-        self.history.digest = lambda stream: stream.id
-        self.suspects = Suspects(context(), table, launches, self.history)
+        self.suspects = Suspects(context(), table, launches, verdicts)
+        self.suspects.digest = lambda stream: stream.id.removesuffix(" again")
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
-        self.replays = ReplayQueue(context(), SimpleNamespace(streams=self.streams), self.suspects, Mock())
+        self.load_limits = Mock()
+        self.replays = ReplayQueue(context(), self.suspects, self.load_limits)
 
     @property
     def marks(self):
-        return {stream.id: suspect.marks for stream, suspect in self.suspects.evidence.items()}
+        return {digest: record.marks for digest, record in self.suspects.verdicts.records.items()}
 
     def new_request(self, name, launch="a-1"):
         stream = self.stream(name, launch=launch)
@@ -66,10 +71,11 @@ class Gateway:
         stream.state.committed = 0
         return stream
 
-    def crash(self, launch, *streams):
+    async def crash(self, launch, *streams):
         for stream in streams:
             stream.state.launch = launch
         self.end_launch(launch, *streams)
+        await asyncio.sleep(2 * JUDGING_SECONDS)
         return dict(self.events)
 
     def stream(self, name: str, *, left: int = 10, priority: Priority = Priority.STANDARD, launch: str = "a-1") -> Any:
@@ -127,7 +133,7 @@ async def test_steady_stream_moves_at_once_and_its_crash_counts_once(notice_firs
         stream.state.launch = "b-1"
         gateway.end_launch("a-1")
     assert len(gateway.events) == 1
-    assert gateway.suspects.evidence[stream].launches == ("a-1",)
+    assert gateway.suspects.crashes[stream] == ("a-1",)
     assert not gateway.suspects.find_barred_launches(stream)
 
 
@@ -137,7 +143,8 @@ async def test_explained_exit_marks_no_stream() -> None:
         gateway.end_launch("a-1", gateway.new_request("s"), reason=reason)
     gateway.end_launch("a-1", gateway.new_request("s"), precedence=Precedence.KILLED)
     assert gateway.marks == {} and len(gateway.events) == 5
-    gateway.replays._on_crash.assert_not_called()
+    await asyncio.sleep(2 * JUDGING_SECONDS)
+    gateway.load_limits.on_crash.assert_not_called()
     gateway.end_launch("a-1", gateway.new_request("s"), reason="out-of-memory", precedence=Precedence.KILLED)
     assert gateway.marks == {"s": 1}
 
@@ -159,7 +166,7 @@ async def test_crash_before_the_response_is_blamed(kind) -> None:
     for launch in ("a-1", "b-1"):
         stream.state.launch = launch
         FailureDetector.attempt_failed(detector, Mock(stream=stream, epoch=E2), launch, kind, "gone")
-        gateway.end_launch(launch)
+        await gateway.crash(launch)
     (_, first), (_, second) = gateway.events
     assert (first.is_proven, second.is_proven) == (False, True)
 
@@ -167,9 +174,9 @@ async def test_crash_before_the_response_is_blamed(kind) -> None:
 async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
     gateway = Gateway()
     guilty, earlier, later = map(gateway.new_request, ("guilty", "earlier", "later"))
-    gateway.crash("a-0", guilty, earlier)
+    await gateway.crash("a-0", guilty, earlier)
     assert gateway.suspects.find_barred_launches(earlier) == ["a-1"]
-    assert gateway.crash("b-0", guilty, later)["guilty"].is_proven
+    assert (await gateway.crash("b-0", guilty, later))["guilty"].is_proven
     for innocent in (earlier, later):
         assert gateway.suspects.find_refusal(innocent) is None
         assert not gateway.suspects.find_barred_launches(innocent)
@@ -178,68 +185,53 @@ async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
 async def test_suspects_start_one_after_another() -> None:
     gateway = Gateway()
     first, second = map(gateway.new_request, ("first", "second"))
-    gateway.crash("a-0", first, second)
-    gateway.suspects.note_sent(first)
+    await gateway.crash("a-0", first, second)
+    assert not gateway.suspects.must_wait(first)
     assert gateway.suspects.must_wait(second)
-    first.tokens = [1] * PROOF_TOKENS
+    first.tokens = [1, 1]
     assert not gateway.suspects.must_wait(second)
 
 
-async def test_suspects_of_two_gateways_are_not_called_poison(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
+async def test_suspects_of_two_gateways_are_not_called_poison() -> None:
     first = Gateway()
-    second = Gateway(verdicts=first.history.verdicts)
+    second = Gateway(verdicts=first.suspects.verdicts)
     streams = {first: first.new_request("one"), second: second.new_request("other")}
     for launch in ("a-0", "b-0"):
-        for gateway, stream in streams.items():
-            gateway.history._clear_caches()  # as its watch would
-            gateway.replays.update_peers(PeerLoad(2))
-            gateway.crash(launch, stream)
-        first.history._clear_caches()
-        await asyncio.sleep(0.05)
+        await asyncio.gather(*(gateway.crash(launch, stream) for gateway, stream in streams.items()))
     assert [gateway.events[-1][1].is_proven for gateway in streams] == [False, False]
 
 
-async def test_one_of_a_burst_is_poison_only_after_a_third_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_of_a_burst_is_poison_only_after_a_third_crash() -> None:
     gateway = Gateway()
     guilty, *others = (gateway.new_request(str(number)) for number in range(20))
-    gateway.crash("a-0", guilty, *others)
-    assert not gateway.crash("b-0", guilty)["0"].is_proven
-    later = stamp.now_ms() + 1000 * DOUBTFUL_REFUSAL_SECONDS
-    monkeypatch.setattr(gateway.history.verdicts, "read_clock", lambda name: later + 1)
+    await gateway.crash("a-0", guilty, *others)
+    assert not (await gateway.crash("b-0", guilty))["0"].is_proven
+    gateway.suspects.verdicts._clock_offsets["0"] += 1000 * DOUBTFUL_REFUSAL_SECONDS + 1
     assert gateway.suspects.find_refusal(guilty) is None
-    assert gateway.crash("b-1", guilty)["0"].is_proven
+    assert (await gateway.crash("b-1", guilty))["0"].is_proven
 
 
-@pytest.mark.parametrize("gateways", [2, 1], ids=["peer stays", "peer is gone"])
-async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison(monkeypatch, gateways) -> None:
+async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison() -> None:
     """The second crash comes while the gateway still waits for its peers' reports of the first."""
-    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
     gateway = Gateway()
-    gateway.replays.update_peers(PeerLoad(2))
-    gateway.history.digest = lambda stream: stream.id.removesuffix(" again")
-    gateway.crash("a-0", *(gateway.new_request(str(number)) for number in range(20)))
-    gateway.replays.update_peers(PeerLoad(gateways))
-    gateway.crash("b-0", gateway.new_request("0 again"))
-    await asyncio.sleep(0.05)
+    burst = [gateway.new_request(str(number)) for number in range(20)]
+    await asyncio.gather(gateway.crash("a-0", *burst), gateway.crash("b-0", gateway.new_request("0 again")))
     assert not dict(gateway.events)["0 again"].is_proven
 
 
 async def test_verdict_of_release_0_4_0_holds() -> None:
     gateway = Gateway()
     record = PoisonRecord(digest="s", model="m", is_refused=True, marks=5, prompt_tokens=3, launches=("a-0",))
-    gateway.history.verdicts.put("s", record)
+    gateway.suspects.verdicts.put("s", record)
     assert gateway.suspects.find_refusal(gateway.new_request("s")).is_proven
 
 
-def test_broken_connection_history_is_bounded() -> None:
+def test_broken_connections_do_not_keep_their_streams() -> None:
     gateway = Gateway()
-    now = 0.0
-    gateway.replays._context.now = lambda: now  # type: ignore[method-assign]
-    for number in range(100):
-        now += 1.0
-        gateway.replays.on_failure(gateway.stream(f"s{number}"), eof("a-1"))
-    assert len(gateway.replays._breaks["a-1"]) <= module.NOTICE_WINDOW
+    gateway.replays.on_failure(gateway.stream("s"), eof("a-1"))
+    stream = weakref.ref(gateway.streams.pop("s"))
+    gc.collect()
+    assert stream() is None
 
 
 async def test_refused_connection_is_no_evidence() -> None:
