@@ -20,7 +20,7 @@ from functools import partial
 
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import InfctlError, Rejected, StoreError
-from infctl.domain.group.canary_quorum import Quorum, Vote, VoteResult
+from infctl.domain.group.canary_quorum import Quorum, Vote, VoteResult, is_tied
 from infctl.domain.model import Role
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -132,14 +132,14 @@ class Canary:
         applies = self.model.is_named(self.pool.canary_revision)
         return tuple(self.pool.canary_answer[: self.tokens]) if applies else ()
 
-    async def check(self, store: Store, keys: Keys, timeout: float) -> WrongAnswer | None:
+    async def check(self, store: Store, keys: Keys, timeout: float, started_at: str = "") -> WrongAnswer | None:
         """Return None if the answer matches the pool's. Raises StoreError, or NotReady if the engine is silent."""
         try:
-            return await self._check(await self._new_run(timeout), store, keys)
+            return await self._check(await self._new_run(timeout), store, keys, started_at)
         except Rejected as error:
             return WrongAnswer(error.message)
 
-    async def _check(self, run: CanaryRun, store: Store, keys: Keys) -> WrongAnswer | None:
+    async def _check(self, run: CanaryRun, store: Store, keys: Keys, started_at: str) -> WrongAnswer | None:
         await run.ask_ranks()
         ids = run.answers[0]
         if len(ids) != self.tokens:
@@ -151,17 +151,17 @@ class Canary:
         if (rank := await run.find_wrong_rank(ids)) is not None:
             return WrongAnswer(f"data-parallel rank {rank} answered {list(run.answers[rank])}, rank 0 {list(ids)}")
         key = keys.pool_answer(self.pool.name, self.role)
-        vote = Vote(self.group or self.node, ids, now_text())
+        vote = Vote(self.group or self.node, ids, now_text(), started_at)
         verdict = await known_answer.record_vote(
             store, key, self._canary_request, vote, self._operator_answer(), f"node/{self.node}", run.matches
         )
         self._emit_vote_event(verdict, vote)
-        if not verdict.right:
+        if not verdict.right and not is_tied(verdict.quorum, vote.group):
             setting = "answer" if verdict.quorum.by_operator else "prompt"
             mismatch = self._describe_mismatch(ids, verdict.quorum.ids, verdict.quorum.source)
             return WrongAnswer(f"{mismatch}; if new settings explain that, change the pool's spec.canary.{setting}")
         self._answer_location = (store, key)
-        self._adopt(verdict.quorum)
+        self._adopt(verdict.quorum if verdict.right else Quorum(ids, voices=(vote,)))
         return None
 
     def resume(self, expected: tuple[int, ...], store: Store, keys: Keys) -> None:

@@ -37,13 +37,21 @@ class CanaryRequest:
     legacy_exact: bool = False
 
 
+def _from_voice(voice: VoiceRecord) -> Vote:
+    return Vote(voice.group, tuple(voice.output_ids), voice.at, voice.started_at)
+
+
+def _to_voice(vote: Vote) -> VoiceRecord:
+    return VoiceRecord(group=vote.group, output_ids=list(vote.ids), at=vote.at, started_at=vote.started_at)
+
+
 def from_record(record: KnownAnswer) -> Quorum:
     return Quorum(
         tuple(record.output_ids),
         record.confirmed,
         record.by_operator,
-        tuple(Vote(vote.group, tuple(vote.output_ids), vote.at) for vote in record.voices),
-        tuple(Vote(vote.group, tuple(vote.output_ids), vote.at) for vote in record.refused),
+        tuple(map(_from_voice, record.voices)),
+        tuple(map(_from_voice, record.refused)),
     )
 
 
@@ -54,8 +62,8 @@ def to_record(answers: Quorum, request: CanaryRequest, writer: str, recorded_at:
         output_ids=list(answers.ids),
         confirmed=answers.confirmed,
         by_operator=answers.by_operator,
-        voices=[VoiceRecord(group=vote.group, output_ids=list(vote.ids), at=vote.at) for vote in answers.voices],
-        refused=[VoiceRecord(group=vote.group, output_ids=list(vote.ids), at=vote.at) for vote in answers.refused],
+        voices=list(map(_to_voice, answers.voices)),
+        refused=list(map(_to_voice, answers.refused)),
         recorded_by="operator" if answers.by_operator else writer,
         recorded_at=recorded_at,
     )
@@ -91,7 +99,7 @@ async def _align(vote: Vote, candidates: list[tuple[int, ...]], matches: Matches
     """Turn the vote into one for the first candidate from which it differs only at near ties."""
     for ids in candidates:
         if ids == vote.ids or (matches and await matches(ids)):
-            return Vote(vote.group, ids, vote.at)
+            return Vote(vote.group, ids, vote.at, vote.started_at)
     return vote
 
 

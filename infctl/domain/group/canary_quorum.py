@@ -1,8 +1,8 @@
 """Establishes a pool's expected canary answer by a vote of its groups.
 
 Invariants: an answer is confirmed only by two groups or by the operator, and votes never replace a confirmed one; only
-a group's latest vote counts; a group that disagrees is refused. The first vote is provisional: its group may serve, but
-two other groups that agree overrule it.
+a group's latest vote counts; a group that disagrees is refused, unless it is tied. The first vote is provisional: its
+group may serve, but two other groups that agree overrule it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ MAX_REFUSED_VOTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A group's latest canary output; `at` is for display only."""
+    """A group's latest canary output. It first gave that `at` a time, in a launch that had `started_at` another."""
 
     group: str
     ids: tuple[int, ...]
     at: str = ""
+    started_at: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,12 @@ def candidate_answers(quorum: Quorum | None, group: str, operator: tuple[int, ..
     if quorum.confirmed:
         return [quorum.ids]
     return [quorum.ids, *(vote.ids for vote in quorum.refused if vote.group != group)]
+
+
+def is_tied(quorum: Quorum, group: str) -> bool:
+    """Check whether the group disagrees only with one that loaded beside it. Neither is likelier to be right."""
+    starts = [vote.started_at for vote in quorum.refused if vote.group == group and vote.started_at]
+    return not quorum.confirmed and any(start < first.at for start in starts for first in quorum.voices)
 
 
 def count_vote(quorum: Quorum | None, vote: Vote, operator: tuple[int, ...] = ()) -> VoteResult:

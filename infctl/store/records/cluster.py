@@ -103,11 +103,12 @@ class PoolSpec(Record, frozen=True, kw_only=True):
 
 
 class Voice(msgspec.Struct, frozen=True, kw_only=True):
-    """A group's latest canary output."""
+    """A group's latest canary output. It first gave that `at` a time, in a launch that had `started_at` another."""
 
     group: str
     output_ids: list[int]
     at: str = ""
+    started_at: str = ""
 
 
 class KnownAnswer(Record, frozen=True, kw_only=True):

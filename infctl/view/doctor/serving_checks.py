@@ -26,6 +26,17 @@ def check_serving(snapshot: Snapshot) -> Iterator[Check]:
         groups_by_pool.get(group.pool, []).append(name)
     for pool, groups in groups_by_pool.items():
         yield from _check_pool(snapshot, pool, groups)
+        yield from _check_canary_tie(snapshot, pool, groups)
+
+
+def _check_canary_tie(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> Iterator[Check]:
+    if (answer := snapshot.answers.get(pool)) is None or answer.confirmed:
+        return
+    voters = [vote.group for vote in (*answer.voices, *answer.refused)]
+    serving = [f"group/{group}" for group in voters if group in groups and not find_outage(snapshot, group)]
+    if len(serving) > 1:
+        text = f"pool/{pool}: {' and '.join(serving)} serve, but give different canary answers, so one may be damaged"
+        yield Check("pools", "warn", text, "compare their weights and GPUs; a third replica or canary.answer decides")
 
 
 def _check_pool(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> Iterator[Check]:

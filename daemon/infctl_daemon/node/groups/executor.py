@@ -336,7 +336,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         while not launch.ending:
             try:
                 wrong_answer = await launch.canary.check(
-                    context.store, context.keys, launch.spec.restart.canary_deadline
+                    context.store, context.keys, launch.spec.restart.canary_deadline, text_of(1000 * launch.started)
                 )
                 break
             except NotReady as error:
