@@ -119,7 +119,10 @@ class Suspects(StreamObserver):
         if marks_before < MARKS_FOR_REFUSAL:  # or it is itself what explains them
             earlier = tuple(crashed for crashed in earlier if crashed not in self._explained)
         crashes = self.crashes[stream] = tuple(dict.fromkeys((*earlier, launch)))[-MAX_LAUNCHES:]
-        if marks := poison.count_marks(marks_before, len(crashes), is_starting=is_starting):
+        marks = poison.count_marks(marks_before, len(crashes), is_starting=is_starting)
+        if record and launch in record.launches:  # a copy was in this crash too
+            marks = marks_before
+        if marks:
             self._remember(stream, group, marks)
             _log_suspect(stream, marks, crashes)
         if marks >= MARKS_FOR_REFUSAL:

@@ -182,6 +182,13 @@ async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
         assert not gateway.suspects.find_barred_launches(innocent)
 
 
+async def test_copies_in_one_crash_get_one_mark() -> None:
+    """The controller would otherwise take them for a refused request, and excuse a template that crashes."""
+    gateway = Gateway()
+    await gateway.crash("a-0", gateway.new_request("s"), gateway.new_request("s again"))
+    assert gateway.marks == {"s": 1} and gateway.suspects.count_by_model() == {}
+
+
 async def test_suspects_start_one_after_another() -> None:
     gateway = Gateway()
     first, second = map(gateway.new_request, ("first", "second"))
