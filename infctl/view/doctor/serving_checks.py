@@ -36,7 +36,7 @@ def _check_canary_tie(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> I
     serving = [f"group/{group}" for group in voters if group in groups and not find_outage(snapshot, group)]
     if len(serving) > 1:
         text = f"pool/{pool}: {' and '.join(serving)} serve, but give different canary answers, so one may be damaged"
-        yield Check("pools", "warn", text, "compare their weights and GPUs; a third replica or canary.answer decides")
+        yield Check("pools", "warn", text, "compare their weights and GPUs; another replica or canary.answer decides")
 
 
 def _check_pool(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> Iterator[Check]:

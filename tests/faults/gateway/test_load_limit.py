@@ -106,7 +106,9 @@ async def test_load_that_grows_slowly_is_limited_although_a_request_was_blamed(t
                 prompt.append(5)
             await asyncio.sleep(0.5)
 
-    async with one_group(tmp_path, *SIM, "--sim-steps-per-turn", "8", delay=2) as cluster, asyncio.TaskGroup() as tasks:
+    # No answer ends, so that no request starts beside the canary, which may be the one too many.
+    sim = (*SIM, "--sim-steps-per-turn=2", "--sim-decode-seconds=0.2")
+    async with one_group(tmp_path, *sim, delay=2) as cluster, asyncio.TaskGroup() as tasks:
         senders = [tasks.create_task(send(number)) for number in range(SAFE_LOAD + 1)]
         assert (await until(lambda: read_limit(cluster), 120, "the pool has a limit")).limit <= SAFE_LOAD
         await asyncio.sleep(10)

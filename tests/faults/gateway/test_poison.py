@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import signal
 from pathlib import Path
 
@@ -331,6 +332,60 @@ async def test_requests_that_start_in_a_crash_are_left_to_their_clients(tmp_path
         assert all("was not sent again" in seen.error["message"] for seen in await answers)
         retries = await asyncio.gather(*(watch(*request) for request in requests))
         assert [len(seen.ids) for seen in retries] == [10] * count
+
+
+@pytest.mark.simulated
+async def test_suspects_start_apart_after_a_long_wait_for_slots(tmp_path):
+    async with running(tmp_path, ("a",), tp=1, sim=(*SIM, "--sim-prefill-rate=500"), maxRunning=4) as cluster:
+        requests = [body([20] * 300, 10), body([21] * 300, 10), body([22] * 300 + [POISON], 10)]
+        await asyncio.gather(*(watch(cluster.url, request) for request in requests))
+        await cluster.healthy("a")
+        others = asyncio.gather(*(watch(cluster.url, body([40 + number], 900)) for number in range(4)))
+        await asyncio.sleep(2)
+        outcomes = await asyncio.gather(*(send_with_retries(cluster.url, request) for request in requests))
+        assert outcomes == [None, None, "poison"]
+        await others
+
+
+@pytest.mark.simulated
+async def test_suspects_start_apart_while_their_long_prefills_make_the_group_suspect(tmp_path):
+    sim = (*SIM, "--sim-prefill-rate=50", "--sim-keep-no-prefix", "--chunked-prefill-size=-1")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
+        requests = [*(body([20 + number] * 400, 5) for number in range(3)), body([30] * 100 + [POISON], 5)]
+        await asyncio.gather(*(watch(cluster.url, request) for request in requests))
+        await cluster.healthy("a")
+        outcomes = await asyncio.gather(*(send_with_retries(cluster.url, request) for request in requests))
+        assert outcomes == [None, None, None, "poison"]
+
+
+@pytest.mark.simulated
+async def test_late_poison_is_bounded_if_it_is_sent_again_at_once_to_another_gateway(tmp_path):
+    sim = (*SIM, "--sim-poison-after=50", "--sim-load-seconds=20")
+    async with running(tmp_path, tuple("abc"), tp=1, sim=sim) as cluster:
+        urls = itertools.cycle([cluster.url, (await cluster.spawn_gateway("gw2", "gw2"))[0]])
+        await asyncio.sleep(5)
+        for _ in range(3):
+            await watch(next(urls), body([5, POISON, 6], 500))
+        assert await send_with_retries(next(urls), body([5, POISON, 6], 500)) == "poison"
+        assert len(await cluster.faults()) == 4
+
+
+@pytest.mark.simulated
+async def test_suspect_that_has_decoded_is_cleared_although_its_client_leaves(tmp_path):
+    async with running(tmp_path, tp=1, sim=(*SIM, "--sim-prefill-rate=100", "--sim-load-seconds=10")) as cluster:
+        request = body([20] * 100, 200)
+        first_try = asyncio.create_task(watch(cluster.url, request, group="a"))
+        await asyncio.sleep(0.3)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert (await first_try).error["retryable"]
+        await cluster.healthy("a", "b")
+        seen = Seen()
+        second_try = asyncio.create_task(watch(cluster.url, request, seen))
+        await until(lambda: len(seen.ids) > 20, 30, "it decodes")
+        second_try.cancel()
+        (await cluster.rank("a", 0)).kill()
+        await asyncio.sleep(1)
+        assert (await watch(cluster.url, request)).error is None
 
 
 @pytest.mark.simulated

@@ -115,7 +115,10 @@ class FailureDetector(StreamObserver):
         elif not preparation.route.prefill:  # either half of a pair may be healthy
             self.breakers.on_failure(launch, kind, why)
         if preparation.move.source.is_alive:
-            self.migrator.on_slice_failed(preparation, launch, may_be_cause=spends and kind is not Break.OVERLOADED)
+            may_be_cause = spends and kind is not Break.OVERLOADED
+            self.migrator.on_slice_failed(
+                preparation, launch, may_be_cause=may_be_cause, has_exited=kind in _EXIT_BREAKS
+            )
             return
         stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))
         event = ev.AttemptBroken(stream.state.epoch, launch, kind, why, spends)

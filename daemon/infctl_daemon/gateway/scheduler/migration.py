@@ -26,7 +26,7 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.preparation import Move, Preparation
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.replay_queue import NOTICE_WAIT, ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -70,6 +70,7 @@ class Migrator:
         if self.has_failed_often(stream) and not is_named:
             why = "other workers keep failing to prefill it; name the stream to try it anyway"
             return NotMigrated("no-other-worker", why)
+        self.replays.suspects.likely_causes.pop(stream, None)  # or its attempt on the target would fail
         switch = ev.MigrateRequested(by, to)
         move = Move(Source.HEALTHY, switch, state.launch, f"moved by {by}", state.committed, to=to, is_named=is_named)
         if not self.router.can_migrate(stream, to) or not self._prepare(stream, move):
@@ -123,7 +124,9 @@ class Migrator:
         return route is not None
 
     def has_failed_often(self, stream: Stream) -> bool:
-        """Check whether targets have lately failed so many of its slices that an attempt would fail there too."""
+        """Check whether it may have crashed a target, or has lately failed on so many that an attempt would too."""
+        if stream in self.replays.suspects.likely_causes:
+            return True
         failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
         now = stream.context.now()
         return failed.is_paused(sum(self._may_have_crashed(launch, now) for launch in failed.launches), now)
@@ -132,12 +135,15 @@ class Migrator:
         return self.table.record(launch) is None or not self.table.health_of(launch).is_available(now)
 
     # targets
-    def on_slice_failed(self, preparation: Preparation, launch: str, *, may_be_cause: bool) -> None:
+    def on_slice_failed(self, preparation: Preparation, launch: str, *, may_be_cause: bool, has_exited: bool) -> None:
         """Look for another target for a stream that its source still has."""
         stream = preparation.stream
         if may_be_cause:
             failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
             self._failed_slices[stream] = failed.add(launch, stream.context.now())
+        if may_be_cause and has_exited:
+            self.replays.on_target_lost(stream, launch)
+            preparation.move = replace(preparation.move, not_before=stream.context.now() + NOTICE_WAIT)
         if not self.has_failed_often(stream):
             self._route_again(preparation, (launch,))
 
@@ -152,7 +158,7 @@ class Migrator:
                 stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))
                 interrupted.append(stream)
             else:
-                self.on_slice_failed(preparation, launch, may_be_cause=True)
+                self.on_slice_failed(preparation, launch, may_be_cause=True, has_exited=True)
         return interrupted
 
     def _route_again(self, preparation: Preparation, avoid: tuple[str, ...] = ()) -> None:

@@ -297,7 +297,8 @@ class PrefillQueue(StreamObserver):
         is_full_for_moves = False
         for preparation in sorted(target.waiting, key=_order_of):
             is_planned = preparation.move.source is Source.HEALTHY
-            if preparation not in target.waiting or (is_planned and is_full_for_moves):
+            is_early = self.context.now() < preparation.move.not_before
+            if preparation not in target.waiting or (is_planned and is_full_for_moves) or is_early:
                 continue
             try:
                 if self._is_ready(target, preparation) and self._take_step(target, preparation) is Step.END_ROUND:

@@ -29,6 +29,7 @@ class Move:
     for the next step of its conversation. `avoid` are the targets that have failed this move.
     `is_named`: an operator wants this very stream moved, even if it would finish sooner.
     `since`: when its source stalled or, if that is lost, when it got its target.
+    `not_before`: until then, a fault notice may show that it has crashed its last target.
     """
 
     source: Source
@@ -40,6 +41,7 @@ class Move:
     to: str = ""
     avoid: tuple[str, ...] = ()
     is_named: bool = False
+    not_before: float = 0.0
 
 
 @dataclass(eq=False, kw_only=True)

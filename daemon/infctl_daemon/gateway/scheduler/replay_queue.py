@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -42,10 +41,19 @@ def _urgency_of(stream: Stream) -> tuple[int, int]:
 
 
 class _Break(NamedTuple):
-    """A stream has lost an engine, and a notice may yet explain that. One that `is_held` waits for it."""
+    """A stream has lost an engine, and a notice may yet explain that. One that `is_held` waits for it.
+
+    One that `has_source` has only lost the target of a move, and goes on where it is.
+    """
 
     expires_at: float
+    is_starting: bool
     is_held: bool = False
+    has_source: bool = False
+
+
+def _count_generated(stream: Stream) -> int:
+    return stream.state.committed - stream.attempt.base if stream.attempt else 0
 
 
 class ReplayQueue:
@@ -70,9 +78,10 @@ class ReplayQueue:
         if event.kind is Break.REFUSED and not event.spends:  # the engine never saw it
             stream.feed(event)
             return
-        could_be_blamed = has_just_started(len(stream.tokens)) or stream in self.suspects.crashes
+        is_starting = has_just_started(_count_generated(stream))
+        could_be_blamed = is_starting or stream in self.suspects.crashes
         is_held = could_be_blamed or not (is_movable(stream.state) or stream.state.restartable)
-        self._breaks.setdefault(stream, {})[event.launch] = _Break(self._context.now() + NOTICE_WINDOW, is_held)
+        self._note_break(stream, event.launch, _Break(self._context.now() + NOTICE_WINDOW, is_starting, is_held))
         if is_held:
             asyncio.get_running_loop().call_later(NOTICE_WAIT, self._on_notice_timeout, stream, event)
         else:
@@ -80,8 +89,15 @@ class ReplayQueue:
 
     def on_leaving_stall(self, stream: Stream, launch: str) -> None:
         """A crash looks like a stall at first, and still counts against the streams that leave meanwhile."""
-        if stream.attempt and len(stream.tokens) > stream.attempt.base:  # or it came after the stall had begun
-            self._breaks.setdefault(stream, {})[launch] = _Break(self._context.now() + STALL_NOTICE_WINDOW)
+        if generated := _count_generated(stream):  # one without a token leaves early only if it came during the stall
+            expires_at = self._context.now() + STALL_NOTICE_WINDOW
+            self._note_break(stream, launch, _Break(expires_at, has_just_started(generated)))
+
+    def on_target_lost(self, stream: Stream, launch: str) -> None:
+        self._note_break(stream, launch, _Break(self._context.now() + NOTICE_WINDOW, is_starting=True, has_source=True))
+
+    def _note_break(self, stream: Stream, launch: str, broken: _Break) -> None:
+        self._breaks.setdefault(stream, {})[launch] = broken
 
     def _on_notice_timeout(self, stream: Stream, event: ev.AttemptBroken) -> None:
         if (broken := self._breaks[stream].get(event.launch)) is not None:
@@ -93,33 +109,40 @@ class ReplayQueue:
         launch = notice.launch
         now = self._context.now()
         breaks = {stream: lost.pop(launch) for stream, lost in self._breaks.items() if launch in lost}
-        held = [stream for stream, broken in breaks.items() if broken.is_held]
-        left = [stream for stream, broken in breaks.items() if now < broken.expires_at and not stream.ended.is_set()]
-        streams = list(dict.fromkeys((*held, *running, *left)))
         if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
+            held = (stream for stream, broken in breaks.items() if broken.is_held)
             self._context.metrics.count(BROKEN, Break.FAULT, by=len(set(running).difference(held)))
+        streams = {stream: _Break(now, has_just_started(_count_generated(stream))) for stream in running}
+        for stream, broken in breaks.items():
+            if broken.is_held or (now < broken.expires_at and not stream.ended.is_set()):
+                streams.setdefault(stream, broken)
         if not is_unexplained(notice.reason, notice.precedence):
             self._fail_over(notice, streams)
             return
-        add_crash = partial(self.suspects.add_crash, launch=launch, group=notice.group)
-        is_likely = {stream: add_crash(stream, is_starting=has_just_started(len(stream.tokens))) for stream in streams}
+        for stream, broken in streams.items():
+            self.suspects.add_crash(stream, launch, notice.group, is_starting=broken.is_starting)
+            if broken.has_source:
+                stream.drop_preparation()
+        likely_causes = {stream: broken for stream, broken in streams.items() if stream in self.suspects.likely_causes}
         self.crash_loads[launch] = len(streams)
         self.suspects.table.publish_soon()
         loop = asyncio.get_running_loop()
         loop.call_later(REPORT_SECONDS, self.crash_loads.pop, launch, None)
-        loop.call_later(PEER_REPORT_WAIT, self._judge_crash, notice, len(streams), list(filter(is_likely.get, streams)))
-        self._fail_over(notice, [stream for stream in streams if not is_likely[stream]])
+        loop.call_later(PEER_REPORT_WAIT, self._judge_crash, notice, len(streams), likely_causes)
+        self._fail_over(notice, [stream for stream in streams if stream not in likely_causes])
 
-    def _judge_crash(self, notice: FaultNotice, own_load: int, likely_causes: list[Stream]) -> None:
+    def _judge_crash(self, notice: FaultNotice, own_load: int, likely_causes: dict[Stream, _Break]) -> None:
         self._load_limits.on_crash(notice, own_load)  # the load may explain it
         why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
-        errors = self.suspects.judge(notice.launch, likely_causes, why)
-        for stream, error in errors.items():
+        self.suspects.judge(notice.launch, list(likely_causes), why)
+        for stream, broken in likely_causes.items():
+            if (error := self.suspects.likely_causes.get(stream)) is None or broken.has_source:
+                continue
             if error.is_proven:
                 self._context.counters["poison"] += 1
                 log.error("stream.poison", stream=stream.id, why=why)
             stream.feed(error)
-        self._fail_over(notice, [stream for stream in likely_causes if stream not in errors])
+        self._fail_over(notice, [stream for stream in likely_causes if stream not in self.suspects.likely_causes])
 
     def _fail_over(self, notice: FaultNotice, streams: Iterable[Stream]) -> None:
         for stream in self.in_order(streams):

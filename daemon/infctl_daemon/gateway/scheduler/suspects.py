@@ -6,7 +6,7 @@ import hashlib
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import msgspec
 import structlog
@@ -45,6 +45,7 @@ class Suspects(StreamObserver):
     """`verdicts` has the suspects of all gateways by their digests, so that sending one again buys no more crashes.
 
     `crashes` has the launches that crashed under one of our streams, or under an earlier copy of its request.
+    `likely_causes` has the streams that get no further attempt, each with its error once it has been judged.
     """
 
     context: GatewayContext
@@ -52,9 +53,12 @@ class Suspects(StreamObserver):
     launches: LaunchWatch
     verdicts: VerdictStore[PoisonRecord]
     crashes: WeakKeyDictionary[Stream, tuple[str, ...]] = field(default_factory=WeakKeyDictionary)
+    likely_causes: WeakKeyDictionary[Stream, ev.Condemned | None] = field(default_factory=WeakKeyDictionary)
     _explained: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_EXPLAINED))  # launches
     _digests: WeakKeyDictionary[Stream, str] = field(default_factory=WeakKeyDictionary)
     _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
+    _waiting_since: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
+    _last_sent: WeakValueDictionary[str, Stream] = field(default_factory=WeakValueDictionary)  # by model
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -111,8 +115,8 @@ class Suspects(StreamObserver):
         return self.verdicts.put(record.digest, record)
 
     # crashes
-    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> bool:
-        """Count a crash against a stream that was in it. Return whether it is a likely cause, and must be judged."""
+    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> None:
+        """Count a crash against a stream that was in it."""
         record = self._find_record(stream) if is_starting or stream in self.crashes else None
         marks_before = record.marks if record else 0
         earlier = record.launches if record and is_starting else self.crashes.get(stream, ())
@@ -122,12 +126,13 @@ class Suspects(StreamObserver):
         marks = poison.count_marks(marks_before, len(crashes), is_starting=is_starting)
         if record and launch in record.launches:  # a copy was in this crash too
             marks = marks_before
-        if marks:
+        if is_starting or len(crashes) > 1:  # two crashes are rarely chance, and a replay may cost a third engine
+            self.likely_causes[stream] = None
             self._remember(stream, group, marks)
+        if marks:
             _log_suspect(stream, marks, crashes)
         if marks >= MARKS_FOR_REFUSAL:
             self._refused.add(stream.job.request.model, self.context.now())
-        return is_starting or len(crashes) > 1  # two crashes are rarely chance, and a replay may cost a third engine
 
     def _list_refused(self, launch: str) -> list[PoisonRecord]:
         records = self.verdicts.records.values()
@@ -146,28 +151,30 @@ class Suspects(StreamObserver):
             if is_explained and (ends_refusals or record.marks < MARKS_FOR_REFUSAL):
                 self.verdicts.delete(record.digest)
 
-    def judge(self, launch: str, likely_causes: Sequence[Stream], why: str) -> dict[Stream, ev.Condemned]:
-        """Return the errors of those that must not go on. Other gateways' suspects must be stored by now."""
+    def judge(self, launch: str, streams: Sequence[Stream], why: str) -> None:
+        """Give these likely causes their errors, or clear them. Other gateways' suspects must be stored by now."""
         explained = {crashed for record in self._list_refused(launch) for crashed in record.launches}
         self.excuse(sorted(explained), ends_refusals=False)
         suspects = sum(record.marks > 0 and launch in record.launches for record in self.verdicts.records.values())
         culprit = self.find_culprit(launch)
-        errors = {}
-        for stream in likely_causes:
+        for stream in streams:
             record = self._find_record(stream)
             if record and record is culprit and not record.is_refused:
                 record = self._put(replace(record, is_refused=True))
             elif record and suspects - 1 > record.rivals:
                 record = self._put(replace(record, rivals=suspects - 1))
             if record and (refusal := self._refuse(record, f"{why}; ")):
-                errors[stream] = refusal
-            elif launch not in self._explained:
-                errors[stream] = ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
-        return errors
+                self.likely_causes[stream] = refusal
+            elif launch in self._explained:
+                self.likely_causes.pop(stream, None)
+            else:
+                self.likely_causes[stream] = ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
 
     # routing
     def find_refusal(self, stream: Stream) -> ev.Condemned | None:
         """Call this before each attempt. A new copy of a request takes over its crashes here."""
+        if stream in self.likely_causes:
+            return self.likely_causes[stream]
         if not has_just_started(len(stream.tokens)) or (record := self._find_record(stream)) is None:
             return None
         if record.marks and stream not in self.crashes:
@@ -207,17 +214,25 @@ class Suspects(StreamObserver):
 
     def must_wait(self, stream: Stream) -> bool:
         """Suspects start one after another, so that a second crash does not get innocent ones refused."""
+        if stream in self.likely_causes:
+            return True  # to be judged
         if (suspect := self._find_suspect(stream)) is None:
             return False
+        now = self.context.now()
         ready = {endpoint.launch for endpoint in self._list_endpoints(suspect) if endpoint.state is EndpointState.READY}
         if ready.issubset(self.find_barred_launches(stream)):
             self._starts_at.pop(stream, None)  # its delay begins when it has a group
-            return False
-        if stream not in self._starts_at:
-            self._starts_at[stream] = self.context.now() + self._choose_delay(suspect)
-        seconds_late = self.context.now() - self._starts_at[stream]
-        models_starting = (other.job.request.model for other in self._list_starting() if other is not stream)
-        return seconds_late < 0 or (seconds_late < MAX_WAIT_SECONDS and suspect.model in models_starting)
+        elif stream not in self._starts_at:
+            self._starts_at[stream] = now + self._choose_delay(suspect)
+        if now < self._starts_at.get(stream, now):
+            return True
+        ahead = self._last_sent.get(suspect.model, stream)
+        if ahead is stream or not self._is_starting(ahead):
+            self._waiting_since.pop(stream, None)
+        elif now - self._waiting_since.setdefault(stream, now) < MAX_WAIT_SECONDS:
+            return True
+        self._last_sent[suspect.model] = stream
+        return False
 
     def _choose_delay(self, suspect: PoisonRecord) -> float:
         """Other gateways' suspects come at the same moment, so each has a delay, in an order that all share."""
@@ -228,20 +243,25 @@ class Suspects(StreamObserver):
         place = sum(rival < suspect.digest for rival in rivals)
         return place * min(START_SECONDS, MAX_DELAY_SECONDS / max(1, len(rivals)))
 
-    def _list_starting(self) -> list[Stream]:
-        sent = (stream for stream in self._starts_at if stream.attempt or stream.preparation)
-        return [stream for stream in sent if self._find_suspect(stream)]
+    def _is_starting(self, stream: Stream) -> bool:
+        return bool((stream.attempt or stream.preparation) and self._find_suspect(stream))
 
     def closed(self, stream: Stream) -> None:
         if stream.finish_reason and stream.job.request.model in self._finished and not stream.caller.pin:
             self._finished[stream.job.request.model] += 1
-        if stream in self.crashes and stream.finish_reason:
-            record = self._find_record(stream)
-            if record is not None and not (record.is_refused and self._count_refusal_seconds(record)):
-                self.verdicts.delete(record.digest)
-        elif (crashes := self.crashes.get(stream)) and crashes[-1] not in self._explained and stream.state.owned:
-            self._remember(stream, stream.placement.group, 0)  # its client may send it again
-        self.crashes.pop(stream, None)
+        if stream not in self.crashes:
+            return
+        record = self._find_record(stream)
+        has_passed = not has_just_started(len(stream.tokens)) and stream not in self.likely_causes
+        if record is None:
+            is_unexplained = not set(self.crashes[stream]).issubset(self._explained)
+            if is_unexplained and stream.state.owned and not stream.finish_reason:  # its client may send it again
+                self._remember(stream, stream.placement.group, 0)
+        elif stream.finish_reason and not (record.is_refused and self._count_refusal_seconds(record)):
+            self.verdicts.delete(record.digest)
+        elif has_passed and record.marks == len(record.launches) == 1:  # its client has left
+            self._put(replace(record, marks=0))
+        del self.crashes[stream]
 
     # reports
     def count_by_model(self) -> dict[str, PoisonCounts]:
@@ -251,9 +271,10 @@ class Suspects(StreamObserver):
         return {model: PoisonCounts(count, self._finished[model]) for model, count in refused.items()}
 
     def stats(self) -> dict[str, object]:
+        attempts = [stream.attempt for stream in self._last_sent.values() if self._is_starting(stream)]
         return {
             "suspects": sum(not stream.ended.is_set() for stream in self.crashes if self._find_suspect(stream)),
-            "trials": {stream.attempt.placement.launch: 1 for stream in self._list_starting() if stream.attempt},
+            "trials": {attempt.placement.launch: 1 for attempt in attempts if attempt is not None},
         }
 
 

@@ -71,6 +71,11 @@ class Gateway:
         stream.state.committed = 0
         return stream
 
+    def send_again(self, name):
+        stream = self.new_request(name)
+        assert self.suspects.find_refusal(stream) is None
+        return stream
+
     async def crash(self, launch, *streams):
         for stream in streams:
             stream.state.launch = launch
@@ -175,6 +180,7 @@ async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
     gateway = Gateway()
     guilty, earlier, later = map(gateway.new_request, ("guilty", "earlier", "later"))
     await gateway.crash("a-0", guilty, earlier)
+    guilty, earlier = map(gateway.send_again, ("guilty", "earlier"))
     assert gateway.suspects.find_barred_launches(earlier) == ["a-1"]
     assert (await gateway.crash("b-0", guilty, later))["guilty"].is_proven
     for innocent in (earlier, later):
@@ -193,6 +199,7 @@ async def test_suspects_start_one_after_another() -> None:
     gateway = Gateway()
     first, second = map(gateway.new_request, ("first", "second"))
     await gateway.crash("a-0", first, second)
+    first, second = map(gateway.send_again, ("first", "second"))
     assert not gateway.suspects.must_wait(first)
     assert gateway.suspects.must_wait(second)
     first.tokens = [1, 1]
@@ -212,10 +219,9 @@ async def test_one_of_a_burst_is_poison_only_after_a_third_crash() -> None:
     gateway = Gateway()
     guilty, *others = (gateway.new_request(str(number)) for number in range(20))
     await gateway.crash("a-0", guilty, *others)
-    assert not (await gateway.crash("b-0", guilty))["0"].is_proven
+    assert not (await gateway.crash("b-0", gateway.send_again("0")))["0"].is_proven
     gateway.suspects.verdicts._clock_offsets["0"] += 1000 * DOUBTFUL_REFUSAL_SECONDS + 1
-    assert gateway.suspects.find_refusal(guilty) is None
-    assert (await gateway.crash("b-1", guilty))["0"].is_proven
+    assert (await gateway.crash("b-1", gateway.send_again("0")))["0"].is_proven
 
 
 async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison() -> None:

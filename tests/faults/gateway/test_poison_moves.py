@@ -1,0 +1,60 @@
+"""No replay, drain or half of a pair carries a request that crashes engines from one to the next."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
+
+SLOW_LOAD = (*SIM, "--sim-load-seconds=30")
+
+
+async def start_stream_whose_replay_crashes(cluster, tokens):
+    """Its output has the poison token, which harms only a prefill. Return its task, once it runs on group `a`."""
+    for first in range(20, 70):
+        if POISON in (await watch(cluster.url, body([first, 7], 30))).ids:
+            seen = Seen()
+            stream = asyncio.create_task(watch(cluster.url, body([first, 7], tokens), seen, group="a", timeout=400))
+            await until(lambda seen=seen: len(seen.ids) > 40, 30, "it decodes")
+            return stream
+    raise AssertionError("no answer has the poison token")
+
+
+async def count_crashes(cluster):
+    return sum(fault.reason == "process-exited" and fault.group != "a" for fault in await cluster.faults())
+
+
+async def test_replay_that_crashes_its_target_spares_the_last_group(tmp_path):
+    async with running(tmp_path, tuple("abc"), tp=1, sim=SLOW_LOAD) as cluster:
+        stream = await start_stream_whose_replay_crashes(cluster, 1500)
+        (await cluster.rank("a", 0)).kill()
+        assert "was not sent again" in (await stream).error["message"]
+        assert (await watch(cluster.url, body(tokens=4))).error is None
+        assert await count_crashes(cluster) == 1
+
+
+@pytest.mark.parametrize(("deadline", "finishes"), [("5s", False), ("60s", True)])
+async def test_stream_that_crashes_the_target_of_a_drain_stays_on_its_source(tmp_path, deadline, finishes):
+    async with running(tmp_path, tuple("abcd"), tp=1, sim=SLOW_LOAD) as cluster:
+        stream = await start_stream_whose_replay_crashes(cluster, 600)
+        await cluster.cli("drain", "group/a", f"--deadline={deadline}", "--detach", "--yes")
+        seen = await stream
+        assert len(seen.ids) == 600 if finishes else seen.error["retryable"]
+        assert await count_crashes(cluster) == 1
+
+
+async def test_poison_costs_one_prefill_group_although_its_decode_group_aborts_at_once(tmp_path):
+    async with running(tmp_path, groups=()) as cluster:
+        sim = ("--sim-load-seconds=10", "--sim-lost-prefill-seconds=0.1")
+        await cluster.apply_groups(("p1", "p2", "p3"), tp=1, sim=(*sim, *SIM), role="prefill")
+        await cluster.apply_groups(("d1",), tp=1, sim=sim, role="decode")
+        await cluster.ready("p1", "p2", "p3", "d1", timeout=90)
+        assert "was not sent again" in (await watch(cluster.url, BAD_REQUEST)).error["message"]
+        await asyncio.sleep(3)
+        assert await count_crashes(cluster) == 1
