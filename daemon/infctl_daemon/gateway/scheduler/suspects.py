@@ -180,7 +180,12 @@ class Suspects(StreamObserver):
         if record.marks and stream not in self.crashes:
             _log_suspect(stream, record.marks, record.launches)
         self.crashes[stream] = record.launches
-        return self._refuse(record)
+        return None if self._is_judging else self._refuse(record)
+
+    @property
+    def _is_judging(self) -> bool:
+        """Suspects wait meanwhile, since the verdict may clear them or prove them poison."""
+        return None in self.likely_causes.values()
 
     def _refuse(self, record: PoisonRecord, prefix: str = "") -> ev.Condemned | None:
         """A record lasts while its request keeps coming, so that the next refusal is longer."""
@@ -214,9 +219,10 @@ class Suspects(StreamObserver):
 
     def must_wait(self, stream: Stream) -> bool:
         """Suspects start one after another, so that a second crash does not get innocent ones refused."""
-        if stream in self.likely_causes:
-            return True  # to be judged
-        if (suspect := self._find_suspect(stream)) is None:
+        suspect = self._find_suspect(stream)
+        if stream in self.likely_causes or (suspect and self._is_judging):
+            return True
+        if suspect is None:
             return False
         now = self.context.now()
         ready = {endpoint.launch for endpoint in self._list_endpoints(suspect) if endpoint.state is EndpointState.READY}
