@@ -107,6 +107,12 @@ class Fleet(contextlib.AsyncExitStack):
         children = psutil.Process(self._find_engine(number)).children()
         return next(child for child in children if "scheduler" in child.cmdline()[0])
 
+    def is_prefilling(self, number: int) -> bool:
+        """Only in the simulation."""
+        scheduler = kernel.processes[self._find_rank(number).pid].globals["scheduler"]
+        (loads,) = scheduler._load_snapshot.read()
+        return loads.pending_tokens > 0
+
     async def kill_engine(self, number: int, signal_number: int = signal.SIGKILL) -> None:
         self._find_rank(number).send_signal(signal_number)
 

@@ -24,12 +24,16 @@ POISON = len(SPECIALS) + POISON_BYTE
 LOAD_SECONDS = 540
 CANARY_SECONDS = 17  # the longest time between two
 SECONDS = 1200  # two loads, and some work after them
+ONE_CRASH_SECONDS = 700  # one load, and some work after it
 SHORT_SECONDS = 400  # if no engine has to load
 LONG_SECONDS = 2400  # a load limit needs three crashes
 AGENTS_PER_REPLICA = 4
 _AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=480, max_steps=10)
 # Each stream adds as much to a step as it gains, so the work that gets done follows the number of engines.
 _COSTS = ("--sim-decode-seconds", "0.00625", "--sim-decode-seconds-each", "0.0125", "--sim-poison-token", str(POISON))
+# An agent's context has 13,400 tokens on average. Seven fill two thirds of a host tier, which has twice the GPU's room.
+_REAL_AGENTS = Agents(0, max_steps=20)
+_CACHE = ("--max-total-tokens", "70000", "--enable-hierarchical-cache", "--sim-poison-token", str(POISON))
 
 
 async def send_poison(fleet: Fleet, *, tries: int = 1) -> None:
@@ -47,12 +51,10 @@ async def _resend_poison(fleet: Fleet) -> None:
         return
 
 
-async def _crash_beside_new_requests(fleet: Fleet) -> None:
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http, asyncio.TaskGroup() as tasks:
-        for number in range(2 * fleet.replicas):
-            tasks.create_task(send(http, fleet.url, [300 + number] * 12_000, Agents(1), Step(0)))
-        await asyncio.sleep(0.2)
-        await fleet.kill_engine(0, signal.SIGSEGV)
+async def _crash_in_a_prefill(fleet: Fleet) -> None:
+    while not fleet.is_prefilling(0):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    await fleet.kill_engine(0, signal.SIGSEGV)
 
 
 async def _break_starts_for_ten_minutes(fleet: Fleet) -> None:
@@ -132,7 +134,6 @@ _SCENARIOS = {
     "poison-once": _make(send_poison),
     "late-poison": _make(_resend_poison, engine_args=("--sim-poison-after", "30")),
     "late-poison-once": _make(send_poison, engine_args=("--sim-poison-after", "30")),
-    "innocent-suspects": _make(_crash_beside_new_requests),
     "overload": _make(
         lambda _: asyncio.sleep(0), engine_args=("--sim-crash-above-running", "9"), late_agents=8, seconds=LONG_SECONDS
     ),
@@ -166,5 +167,28 @@ VERDICT_SCENARIOS = {
         engine_args=(*_COSTS, *scenario.engine_args),
     )
     for name, scenario in _SCENARIOS.items()
+    for replicas in (1, 2, 4)
+}
+
+# With long contexts, and with so many agents for each replica.
+_LONG_CONTEXT_SCENARIOS = {
+    "innocent-suspect": (_make(_crash_in_a_prefill, ONE_CRASH_SECONDS), 3),
+    "full-no-fault": (_SCENARIOS["no-fault"], 7),
+    "full-innocent-suspect": (_make(_crash_in_a_prefill, ONE_CRASH_SECONDS), 7),
+    "full-poison-once": (_SCENARIOS["poison-once"], 7),
+    "full-poison-resent": (_SCENARIOS["poison-resent"], 7),
+    "full-late-poison-once": (_SCENARIOS["late-poison-once"], 7),
+}
+VERDICT_SCENARIOS |= {
+    f"{name}-{replicas}": replace(
+        scenario,
+        replicas=replicas,
+        agents=replace(_REAL_AGENTS, count=agents * replicas),
+        engine_args=(*_CACHE, *scenario.engine_args),
+        cache_tokens=140_000,
+        warm_up_seconds=25,
+        must_recover=False,
+    )
+    for name, (scenario, agents) in _LONG_CONTEXT_SCENARIOS.items()
     for replicas in (1, 2, 4)
 }
