@@ -26,13 +26,14 @@ from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 
 log = structlog.get_logger()
-TICK_SECONDS = 5.0  # longer than a peer's report may be old, and than a crash takes to be noticed
+TICK_SECONDS = 1.0  # limits change over minutes
+SUSTAINED_TICKS = 5  # longer than a peer's report may be old, and than a crash takes to be noticed
 MAX_LAUNCHES = 32  # in a record, as evidence for the operator
 
 
 @dataclass(eq=False)
 class LoadLimits:
-    """`on_change` is called when waiting requests may fit. A load is sustained if an engine had it at two ticks."""
+    """`on_change` is called when waiting requests may fit."""
 
     context: GatewayContext
     table: RoutingTable
@@ -42,7 +43,7 @@ class LoadLimits:
     records: RecordPublisher
     on_change: Callable[[], None]
     _crashes: list[tuple[str, Crash]] = field(default_factory=list)  # each with its limit's name
-    _loads: dict[str, int] = field(default_factory=dict)  # by launch, at the last tick
+    _loads: dict[str, list[int]] = field(default_factory=dict)  # by launch, at the last ticks
     _sustained_at: dict[tuple[str, int], float] = field(default_factory=dict)  # by name and load
     _max_running: dict[str, int] = field(default_factory=dict)  # by name; further requests only wait in the engine
     _serving_since: dict[LoadLimitRecord, float] = field(default_factory=dict)
@@ -103,8 +104,9 @@ class LoadLimits:
             if (group := self.launches.groups.get(endpoint.group)) is not None:
                 launch = endpoint.launch
                 own_load = table.load.get(launch, 0) - table.silent.get(launch, 0)
-                self._loads[launch] = own_load + table.cluster_load.peer_load.load.get(launch, 0)
-                self._sustained_at[_name_limit(group), min(self._loads[launch], previous.get(launch, 0))] = now
+                load = own_load + table.cluster_load.peer_load.load.get(launch, 0)
+                self._loads[launch] = [*previous.get(launch, [0]), load][-SUSTAINED_TICKS:]
+                self._sustained_at[_name_limit(group), min(self._loads[launch])] = now
                 self._max_running[_name_limit(group)] = endpoint.max_running
         self._sustained_at = {key: at for key, at in self._sustained_at.items() if now - at < EVIDENCE_SECONDS}
         self._crashes = [(name, crash) for name, crash in self._crashes if now - crash.at < EVIDENCE_SECONDS]
