@@ -74,20 +74,26 @@ def must_wait(conversation: Conversation, uncached: int, cache: Cache, now: floa
     by_class = residents.tokens_by_class
     if _has_room(conversation, cache, sum(by_class[rank] for rank in by_class if rank > conversation.priority)):
         return False
-    others = sum(other.id != conversation.id for other in residents.returning)
-    if not others:
+    if all(other.id == conversation.id for other in residents.returning):
         return False  # the engine itself keeps running requests from displacing each other
     displaced_seconds = min(own_tokens, by_class.total()) / cache.rate
     if _has_time_to_spare(displaced_seconds, cache, now):
         return False
     if conversation.waiting_since is not None:
-        return now - conversation.waiting_since < WAIT_PER_COST * displaced_seconds * others
+        turn_cost = displaced_seconds * _count_delayed(conversation, residents)
+        return now - conversation.waiting_since < WAIT_PER_COST * turn_cost
     return uncached > COLD_SHARE * own_tokens or _has_had_its_turn(conversation, residents)
 
 
 def _has_room(conversation: Conversation, cache: Cache, freed_tokens: int = 0) -> bool:
     share = STAY_SHARE if conversation.id in cache.residents.by_id else ENTER_SHARE
     return not cache.capacity or cache.residents.count_with(conversation) - freed_tokens <= share * cache.capacity
+
+
+def _count_delayed(conversation: Conversation, residents: Residents) -> int:
+    """Count the others that a turn delays. Those in their first step are among them, and cannot give way to it."""
+    others = (other for other in residents.by_id.values() if other.id != conversation.id)
+    return sum(other.is_open or other.is_returning for other in others)
 
 
 def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool:

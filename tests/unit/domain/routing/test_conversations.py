@@ -87,6 +87,16 @@ def test_a_cold_context_waits_only_if_it_would_displace_a_conversation_that_is_n
     assert must_wait(cold, 10_000, cache(paused, running=40), NOW)
 
 
+@pytest.mark.parametrize(("is_open", "seconds"), [(True, 4 * 2 * 9), (False, 4 * 2 * 2)])
+def test_a_wait_counts_the_first_steps_that_its_prefill_would_delay(is_open, seconds):
+    """After a burst, most of a cache's conversations have not come back yet."""
+    newcomers = [agent(pauses=(), is_open=is_open) for _ in range(7)]
+    full = cache([agent(), agent(), *newcomers])
+    waiting = agent(pauses=(), waiting_since=NOW)
+    assert must_wait(waiting, 10_000, full, NOW + seconds - 1)
+    assert not must_wait(waiting, 10_000, full, NOW + seconds)
+
+
 def test_many_with_one_deadline_start_early_enough():
     waits = [Wait(NOW + 30, 2.0, number) for number in range(10)] + [Wait(NOW + 100, 2.0, 10)]
     assert list_due(waits[:1], 0.0, 1, NOW) == list_due(waits, 0.0, 2, NOW) == []
