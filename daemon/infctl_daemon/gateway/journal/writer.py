@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from infctl.domain.errors import LeaseLost, RequestStoreUnavailable, StoreError
 from infctl.ports.request_store import RequestStore
-from infctl.ports.store import Get, Put
+from infctl.ports.store import Delete, Get, Put
 from infctl.store.stream_lookup import BATCH_SECONDS
 from infctl_daemon.gateway.streams.fence import Fence
 
@@ -42,6 +42,7 @@ class _Write(Struct):
     fenced: bool
     last: bool
     lease_id: int = 0  # for the transaction that is being sent
+    is_delete: bool = False
 
     @property
     def is_droppable(self) -> bool:
@@ -56,6 +57,9 @@ class _Write(Struct):
         if not isinstance(self.value, bytes):
             self.value = self.value()
         return self.value
+
+    def to_operation(self, key: str) -> Put | Delete:
+        return Delete(key) if self.is_delete else Put(key, self.to_bytes(), self.lease_id)
 
 
 class JournalWriter:
@@ -116,6 +120,12 @@ class JournalWriter:
             self._flush_timer = asyncio.get_running_loop().call_later(BATCH_SECONDS, self._wake.set)
         if written is not None:
             self._hurry.set()
+
+    def delete(self, key: str, lease: Callable[[], int]) -> None:
+        """Queue the deletion of a key in place of its value, so that a write that is on its way cannot overtake it."""
+        self.put(key, b"", lease)
+        if (write := self._parked.get(key) or self._pending.get(key)) is not None:  # a full queue may have dropped it
+            write.is_delete = True
 
     def discard(self, key: str) -> None:
         self._pending.pop(key, None)
@@ -271,7 +281,7 @@ class JournalWriter:
                 write.fence.sent = True  # it may be applied even if the call fails
         try:
             reply = await self._store.txn(
-                compares, [Put(key, write.to_bytes(), write.lease_id) for key, write in batch.items()], timeout=3.0
+                compares, [write.to_operation(key) for key, write in batch.items()], timeout=3.0
             )
             if not reply.succeeded:
                 await self.check_fences(list(fences.values()))

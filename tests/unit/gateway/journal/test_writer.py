@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 
+from infctl.ports.store import Put
 from infctl_daemon.gateway.journal import writer as module
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
@@ -96,6 +97,22 @@ async def test_writes_wait_out_an_outage():
         store.unavailable = False
         await until(lambda: journal.lag == 0 and journal.available, 20, "everything written")
     assert (await store.get("/k")).value == b"2"
+
+
+async def test_deletion_follows_a_write_that_is_on_its_way():
+    class Slow(MemoryStore):
+        async def txn(self, compares, then, orelse=(), *, timeout=5.0):
+            if isinstance(then[0], Put):
+                journal.delete("/k", lambda: lease.id)
+                await asyncio.sleep(0.05)
+            return await super().txn(compares, then, orelse, timeout=timeout)
+
+    store = Slow()
+    lease = await store.grant(60)
+    async with running(store) as journal:
+        journal.put("/k", b"v", lambda: lease.id)
+        await until(lambda: journal.written == 2, 20, "both are written")
+    assert await store.get("/k") is None
 
 
 async def test_value_without_lease_blocks_no_others():
