@@ -26,7 +26,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.base_executor import STUCK
 from infctl_daemon.node.groups.conditions import ConditionTracker
 from infctl_daemon.node.groups.executor import GroupExecutor
-from infctl_daemon.node.groups.poison_lookup import look_for_poison
+from infctl_daemon.node.groups.poison_lookup import report_poison
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
@@ -195,7 +195,7 @@ class GroupLoop:
             self.executor.first_use.note_end(launch, state.end_reason, is_budget_spent=is_budget_spent)
         if state.ready_at is not None:
             self._lookups.cancel()
-            self._lookups.start(look_for_poison(self._context, lambda: self.state, self.post))
+            self._lookups.start(report_poison(self._context, lambda: self.state, self.post))
 
     def _count_failed_starts(self) -> None:
         state = self.state
