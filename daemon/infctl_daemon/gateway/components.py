@@ -68,6 +68,7 @@ from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.conversation_moves import ConversationMoves
 from infctl_daemon.gateway.scheduler.conversations import Conversations
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
+from infctl_daemon.gateway.scheduler.failover import Failover
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.migration import Migrator
@@ -296,7 +297,7 @@ class Components:
         router = Router(table, self._suspects, self.requests, registry, slot_queue, conversations)
         sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
         self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
-        self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
+        self.migrator = Migrator(table, registry, router, self.admission, self._failover, self.prefill_queue)
         table.on_capacity = self.migrator.wake
         moves = self._conversation_moves = ConversationMoves(
             context, table, registry, router, self.prefill_queue, conversations
@@ -307,7 +308,7 @@ class Components:
         pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
         self.detector = FailureDetector(
             context=context, table=table, registry=registry, router=router, admission=self.admission,
-            replays=self.replays, breakers=self.breakers, engines=self.engines, records=self.records,
+            failover=self._failover, breakers=self.breakers, engines=self.engines, records=self.records,
             ownership=self.ownership, last_seen=self.last_seen, pairs=pairs, migrator=self.migrator,
         )  # fmt: skip
         self.prefill_queue.on_failure = self.detector.slice_failed
@@ -323,7 +324,7 @@ class Components:
             context=context, table=table, registry=registry, router=router, admission=self.admission,
             replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
             poller=self.poller, pool=self.pool, last_seen=self.last_seen, engine_tls=self._engine_ssl,
-            trace_of=trace_of, launches=self._launches, prefill_queue=self.prefill_queue,
+            trace_of=trace_of, launches=self._launches, suspects=self._suspects, prefill_queue=self.prefill_queue,
         )  # fmt: skip
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
@@ -354,12 +355,13 @@ class Components:
             context=context, table=table, store=self.store, last_seen=self.last_seen
         )
         lease = RotatingLease(self.store, ttl=TTL_SECONDS + LEASE_ROTATION, interval=LEASE_ROTATION)
-        etcd = context, self.store, self.etcd_writer, lease.current
+        etcd = self.store, self.etcd_writer, lease.current
         requests = VerdictStore(*etcd, context.keys.poison_requests, PoisonRecord)
         limits = VerdictStore(*etcd, context.keys.load_limits, LoadLimitRecord)
         self._suspects = Suspects(context, table, launches, requests)
-        load_limits = LoadLimits(context, table, launches, self._suspects, limits, self.records, self.admission.wake)
-        self.replays = ReplayQueue(context, self._suspects, load_limits)
+        load_limits = LoadLimits(context, table, launches, self._suspects, limits, self.records)
+        self.replays = ReplayQueue(context)
+        self._failover = Failover(context, self.replays, self._suspects, load_limits)
         self._crash_handling = launches, lease, requests, limits, load_limits
 
     def _make_tracer(self) -> Tracer | None:
@@ -484,7 +486,7 @@ class Components:
         self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle, bounds.header_bytes)
 
         self.status = GatewayStatus(
-            context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,
+            context=context, table=table, registry=registry, admission=self.admission, failover=self._failover,
             breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
             clients=auth.limiter, load=self.load, aborts=aborts, usage=usage,
             etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from infctl.domain.backoff import backoff_delay
+
 MARKS_FOR_REFUSAL = 2
 UNLUCKY_CRASHES = 2  # an innocent request may follow a poison one through so many
 MAX_LAUNCHES = 16  # by then the refusal has reached its longest
@@ -35,11 +37,6 @@ def count_marks(before: int, crashes: int, *, is_starting: bool) -> int:
     return max(before + 1 if is_starting else 0, crashes - UNLUCKY_CRASHES)
 
 
-def is_poison(marks: int, rivals: int) -> bool:
-    """Check whether the only request that a crash has got refused is its cause. Its crashes had so many `rivals`."""
-    return marks > MARKS_FOR_REFUSAL or rivals <= MAX_RIVALS
-
-
 def choose_refusal_seconds(marks: int, *, is_poison: bool) -> float:
     first = FIRST_REFUSAL_SECONDS if is_poison else DOUBTFUL_REFUSAL_SECONDS
-    return min(MAX_REFUSAL_SECONDS, first * 2.0 ** min(marks - MARKS_FOR_REFUSAL, MAX_LAUNCHES))
+    return backoff_delay(marks - MARKS_FOR_REFUSAL, first, MAX_REFUSAL_SECONDS)

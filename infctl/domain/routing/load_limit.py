@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load
 MIN_CRASHES = 3  # two happen by chance, and to every poison request
-MIN_MEMORY_CRASHES = 2  # these name their cause
 MIN_LOAD = 8  # with fewer requests, one of them is a likelier cause than their number,
 MIN_LIGHT_CRASHES = 5  # unless there are more crashes than a poison request causes among others
 CRASHED_SHARE = 0.25  # of the groups; a large pool has a few crashes at any load
@@ -18,10 +17,8 @@ END_FACTOR = 1.5  # of the load that crashed; gateways round their shares down, 
 
 
 class Crash(NamedTuple):
-    """`launch` exited for no known reason while it had `load` requests."""
-
+    limit_name: str
     launch: str
-    at: float
     load: int
     is_out_of_memory: bool = False
 
@@ -32,23 +29,13 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
     `sustained` is the most requests that one of the `groups` has lately run for a while. `limit` is the present one.
     Memory grows with the contexts too, so if that ran out, having survived a load proves little.
     """
-    if limit and crashes[-1].load >= max(2, NEAR_LIMIT * limit):  # an engine may bear too much for a while
-        return [crashes[-1]]
+    last = crashes[-1]
+    if limit and last.load >= max(2, NEAR_LIMIT * limit):  # an engine may bear too much for a while
+        return [last]
     heavy = [crash for crash in crashes if crash.load > max(1, sustained // 2 if crash.is_out_of_memory else sustained)]
-    for needed, evidence in (
-        (MIN_MEMORY_CRASHES, [crash for crash in heavy if crash.is_out_of_memory]),
-        (MIN_CRASHES, [crash for crash in heavy if crash.load >= MIN_LOAD]),
-        (MIN_LIGHT_CRASHES, heavy),
-    ):
-        if crashes[-1] in evidence and len(evidence) >= max(needed, CRASHED_SHARE * groups):
-            return evidence
-    return []
-
-
-def find_overloads(evidence: Sequence[Crash], sustained: int, *, has_limit: bool) -> list[str]:
-    """Return the launches whose crash counts against no request. Poison that exhausts the memory causes two."""
-    launches = [crash.launch for crash in evidence if crash.load > sustained]
-    return launches if has_limit or len(launches) >= MIN_CRASHES else []
+    telling = [crash for crash in heavy if crash.load >= MIN_LOAD or crash.is_out_of_memory]
+    evidence = heavy if len(heavy) >= MIN_LIGHT_CRASHES else telling
+    return evidence if last in evidence and len(evidence) >= max(MIN_CRASHES, CRASHED_SHARE * groups) else []
 
 
 def lower_limit(crash: Crash, sustained: int) -> int:

@@ -30,7 +30,7 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     """`tools/crashes/requests/<digest>`: a suspect, whose `marks` pass to a request that is sent again.
 
     `is_refused`: it is poison, and not just one of several likely causes. `stream` and `principal` say who sent it.
-    `rivals` counts the other suspects of the crash that had the most.
+    `rivals` counts the other suspects of its first crash that were left at its first refusal.
     """
 
     digest: str

@@ -15,13 +15,13 @@ pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240
 SLOW_LOAD = (*SIM, "--sim-load-seconds=30")
 
 
-async def start_stream_whose_replay_crashes(cluster, tokens):
+async def start_stream_whose_replay_crashes(cluster, tokens, seen=None):
     """Its output has the poison token, which harms only a prefill. Return its task, once it runs on group `a`."""
+    seen = seen or Seen()
     for first in range(20, 70):
         if POISON in (await watch(cluster.url, body([first, 7], 30))).ids:
-            seen = Seen()
             stream = asyncio.create_task(watch(cluster.url, body([first, 7], tokens), seen, group="a", timeout=400))
-            await until(lambda seen=seen: len(seen.ids) > 40, 30, "it decodes")
+            await until(lambda: len(seen.ids) > 40, 30, "it decodes")
             return stream
     raise AssertionError("no answer has the poison token")
 
@@ -57,4 +57,17 @@ async def test_poison_costs_one_prefill_group_although_its_decode_group_aborts_a
         await cluster.ready("p1", "p2", "p3", "d1", timeout=90)
         assert "was not sent again" in (await watch(cluster.url, BAD_REQUEST)).error["message"]
         await asyncio.sleep(3)
+        assert await count_crashes(cluster) == 1
+
+
+async def test_migrate_that_finds_no_target_does_not_let_the_drain_try_again(tmp_path):
+    async with running(tmp_path, tuple("abcd"), tp=1, sim=SLOW_LOAD) as cluster:
+        seen = Seen()
+        stream = await start_stream_whose_replay_crashes(cluster, 600, seen)
+        await cluster.cli("drain", "group/a", "--deadline=60s", "--detach", "--yes")
+        (fault,) = await until(cluster.faults, 30, "the target crashes")
+        await asyncio.sleep(2)
+        _, output, _ = await cluster.cli("migrate", f"stream/{seen.stream}", f"--to=group/{fault.group}", "--yes")
+        assert "no-other-worker" in output
+        assert len((await stream).ids) == 600
         assert await count_crashes(cluster) == 1

@@ -22,10 +22,10 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.failover import Failover
 from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.readiness import store_state
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
@@ -45,7 +45,7 @@ class GatewayStatus:
     table: RoutingWatcher
     registry: StreamRegistry
     admission: Admission
-    replays: ReplayQueue
+    failover: Failover
     prefill_queue: PrefillQueue
     breakers: CircuitBreakers
     journal: JournalWriter
@@ -83,7 +83,7 @@ class GatewayStatus:
         }
 
     def recovery_stats(self) -> dict[str, Any]:
-        return merge_stats([self.replays.stats(), self.prefill_queue.stats()])
+        return merge_stats([self.failover.replays.stats(), self.failover.suspects.stats(), self.prefill_queue.stats()])
 
     def _stats(self) -> dict[str, Any]:
         return {
@@ -142,8 +142,8 @@ class GatewayStatus:
             worker_of=context.worker_of,
             launches=self.load.loads(),
             recoveries=list(context.recoveries),
-            poison=self.replays.suspects.count_by_model(),
-            crash_loads=dict(self.replays.crash_loads),
+            poison=self.failover.suspects.count_by_model(),
+            crash_loads=dict(self.failover.crash_loads),
             avoided=self.load.list_avoided(),
             unregistered=sorted(table.list_unregistered()),
             conversations=self.load.conversations.take_report(),

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import structlog
 
+from infctl.domain.causes import traits
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import OWN_BREAKS, Break
 from infctl.store.records.cluster import FaultNotice
@@ -24,9 +25,9 @@ from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.failover import Failover
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.preparation import Preparation
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slice_request import SliceFailure
 from infctl_daemon.gateway.streams.attempt import Attempt
@@ -52,7 +53,7 @@ class FailureDetector(StreamObserver):
     registry: StreamRegistry
     router: Router
     admission: Admission
-    replays: ReplayQueue
+    failover: Failover
     breakers: CircuitBreakers
     engines: EngineClient
     records: RecordPublisher
@@ -75,8 +76,16 @@ class FailureDetector(StreamObserver):
             table.speeds.needs_sample,
             self.migrator.on_woken,
         )
+        suspects = self.failover.suspects
         self._handler = StallHandler(
-            context, table, self.registry, self.router, self.migrator, self.replays, self.prefills, self._unsent_tokens
+            context,
+            table,
+            self.registry,
+            self.router,
+            self.migrator,
+            suspects,
+            self.prefills,
+            self._unsent_tokens,
         )
         self._output = OutputStallDetector(
             context, table, self.last_seen, self._handler.handle, self.migrator.leave_stall
@@ -96,7 +105,7 @@ class FailureDetector(StreamObserver):
         if kind is Break.ABORTED:  # we did not send the abort, so another gateway may own the stream (R3)
             self.context.spawn(self.ownership.confirm(attempt.stream, event))
         elif kind in _EXIT_BREAKS:
-            self.replays.on_failure(attempt.stream, event)
+            self.failover.on_failure(attempt.stream, event)
         elif kind is Break.ERROR_FRAME and self._may_try_peer(attempt.stream, launch):
             self._rejected_by[attempt.stream] = launch
             attempt.stream.feed(ev.AttemptBroken(attempt.epoch, launch, kind, why, try_peer=True))
@@ -123,7 +132,7 @@ class FailureDetector(StreamObserver):
         stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))
         event = ev.AttemptBroken(stream.state.epoch, launch, kind, why, spends)
         if kind in _EXIT_BREAKS:
-            self.replays.on_failure(stream, event)
+            self.failover.on_failure(stream, event)
         else:
             stream.feed(event)
 
@@ -162,7 +171,9 @@ class FailureDetector(StreamObserver):
         streams = [attempt.stream for attempt in self.registry.attempts_on(notice.launch)]
         streams += self.migrator.on_launch_ended(notice.launch)
         fields = {**record_fields(self.table.record(notice.launch)), **record_fields(notice)}
-        self.replays.on_launch_ended(notice, streams)
+        if not traits(notice.reason).planned:
+            self.context.metrics.count(BROKEN, Break.FAULT, by=len(set(streams)))
+        self.failover.on_launch_ended(notice, streams)
         log.info("fault.seen", **fields, why=notice.evidence, streams=len(streams))
 
     def load_changed(self, launch: str, count: int, *, freed: bool) -> None:

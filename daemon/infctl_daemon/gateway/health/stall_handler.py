@@ -19,8 +19,9 @@ from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.migration import Migrator
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.replay_queue import sort_by_urgency
 from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import LiveAttempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -37,7 +38,7 @@ class StallHandler:
         registry: StreamRegistry,
         router: Router,
         migrator: Migrator,
-        replays: ReplayQueue,
+        suspects: Suspects,
         prefills: PendingPrefill,
         unsent_tokens: Callable[[Attempt], int],
     ) -> None:
@@ -46,7 +47,7 @@ class StallHandler:
         self._registry = registry
         self._router = router
         self._migrator = migrator
-        self._replays = replays
+        self._suspects = suspects
         self._prefills = prefills
         self._unsent_tokens = unsent_tokens
         self._unusual_moved_at = -math.inf
@@ -67,13 +68,13 @@ class StallHandler:
             unfit=unfit,
         )
         unsent = {attempt.stream: self._unsent_tokens(attempt) for attempt in self._registry.attempts_on(launch)}
-        for stream in self._replays.in_order(unsent):
+        for stream in sort_by_urgency(unsent):
             if (attempt := stream.attempt) is None:
                 continue
             action = decide(stall, _describe_request(stream, attempt, prefill_rate, unsent[stream]))
             if action is Action.FAIL:
-                self._replays.suspects.add_crash(stream, launch, stream.placement.group, is_starting=True)
-                self._replays.suspects.judge(launch, [stream], why)  # or copies would hang one engine after another
+                self._suspects.add_crash(stream, launch, stream.placement.group, is_starting=True)
+                self._suspects.judge(launch, [stream], why)  # or copies would hang one engine after another
                 self._context.counters["poison"] += 1
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(

@@ -43,7 +43,7 @@ from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slot_queue import is_replay
-from infctl_daemon.gateway.scheduler.suspects import BARRED
+from infctl_daemon.gateway.scheduler.suspects import BARRED, Suspects
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement, Queued
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
@@ -71,6 +71,7 @@ class Dispatcher(StreamObserver):
     router: Router
     admission: Admission
     replays: ReplayQueue
+    suspects: Suspects
     breakers: CircuitBreakers
     engines: EngineClient
     failures: FailureSink
@@ -133,14 +134,15 @@ class Dispatcher(StreamObserver):
         self, stream: Stream, effect: ev.Dispatch
     ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | Queued:
         """Find a worker and send it what is left of the request."""
-        suspects = self.replays.suspects
-        outcome = suspects.find_refusal(stream) or self._dispatch(stream, effect)
+        outcome = self.suspects.check(stream) or self._dispatch(stream, effect)
         if isinstance(outcome, Queued):
             self.replays.remove_waiting(stream)
         else:
             self.admission.slot_queue.release(stream)
+        if isinstance(outcome, ev.LaunchAwaited):
+            self.replays.add_waiting(stream, effect.epoch)
         if isinstance(outcome, ev.NoWorker):
-            return self.launches.judge(stream, outcome, is_barred=bool(suspects.find_barred_launches(stream)))
+            return self.launches.judge(stream, outcome, is_barred=bool(self.suspects.find_barred_launches(stream)))
         return outcome
 
     def _dispatch(
@@ -152,15 +154,14 @@ class Dispatcher(StreamObserver):
         if (prepared := self.prefill_queue.switching.pop(stream, None)) is not None:
             prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
             return self._send(stream, epoch, prepared.route, prompt, prepared.choice)
-        if self.replays.suspects.must_wait(stream):
-            self.replays.add_waiting(stream, epoch)
-            return ev.LaunchAwaited(epoch)
         route = self.router.route(stream, effect, prompt)
         if isinstance(route, Queued):
             return route
         if isinstance(route, NoRoute):
             self.replays.add_waiting(stream, epoch)
             return self._explain(stream, effect, route)
+        if self.suspects.must_wait(stream):
+            return ev.LaunchAwaited(epoch)
         choice = prompt.choice(route.prefill or route.decoder)
         if (outcome := self._check_route(stream, effect, route, prompt)) is not None:
             return outcome
@@ -190,8 +191,8 @@ class Dispatcher(StreamObserver):
         error, message = why_not(no_route, model, known=self.table.serves(model))
         if stream.tokens and (needed := required(stream.job.sampling)):
             message += f" with the capabilities {', '.join(sorted(needed))}"
-        if error is ErrorType.UNAVAILABLE and self.replays.suspects.find_barred_launches(stream):
-            message = f"{BARRED} (digest {self.replays.suspects.digest(stream)})"
+        if error is ErrorType.UNAVAILABLE and self.suspects.find_barred_launches(stream):
+            message = f"{BARRED} (digest {self.suspects.digest(stream)})"
         return ev.NoWorker(effect.epoch, error, message, from_start=self.router.restart_helps(stream, effect))
 
     def _check_route(

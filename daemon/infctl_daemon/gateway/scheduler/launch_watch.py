@@ -86,6 +86,10 @@ class LaunchWatch:
     def has_group(self, model: str, name: str) -> bool:
         return name in self.groups and any(pool.name == self.groups[name].pool for pool in self._table.pools_of(model))
 
+    def claimed_at(self, group: str) -> str:
+        """Return when the group's launch began, or "" if that is not known."""
+        return self.generations[group].at if group in self.generations else ""
+
     def has_several_groups(self, model: str, role: str) -> bool:
         """Check this for the role, or for any role if it is ""."""
         pools = {pool.name for pool in self._table.pools_of(model)}

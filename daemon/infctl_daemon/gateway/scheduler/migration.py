@@ -24,9 +24,9 @@ from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.failover import NOTICE_WAIT, Failover
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.preparation import Move, Preparation
-from infctl_daemon.gateway.scheduler.replay_queue import NOTICE_WAIT, ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -52,7 +52,7 @@ class Migrator:
     registry: StreamRegistry
     router: Router
     admission: Admission
-    replays: ReplayQueue
+    failover: Failover
     queue: PrefillQueue
     draining: dict[str, str] = field(default_factory=dict)
     _failed_slices: WeakKeyDictionary[Stream, FailedSlices] = field(default_factory=WeakKeyDictionary)
@@ -70,11 +70,11 @@ class Migrator:
         if self.has_failed_often(stream) and not is_named:
             why = "other workers keep failing to prefill it; name the stream to try it anyway"
             return NotMigrated("no-other-worker", why)
-        self.replays.suspects.likely_causes.pop(stream, None)  # or its attempt on the target would fail
         switch = ev.MigrateRequested(by, to)
         move = Move(Source.HEALTHY, switch, state.launch, f"moved by {by}", state.committed, to=to, is_named=is_named)
         if not self.router.can_migrate(stream, to) or not self._prepare(stream, move):
             return NotMigrated("no-other-worker", f"no other ready group{f' {to}' if to else ''} can take it")
+        self.failover.suspects.likely_causes.pop(stream, None)  # or its attempt on the target would fail
         return None
 
     def leave_stall(self, stream: Stream, launch: str, why: str, seconds: float, *, is_suspect: bool = False) -> None:
@@ -88,7 +88,8 @@ class Migrator:
         since = stream.context.now() - seconds
         move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), since, avoid=stream.state.excluded)
         stream.moved_as_suspect |= is_suspect
-        self.replays.on_leaving_stall(stream, launch)
+        if stream.attempt and stream.state.committed > stream.attempt.base:  # or it came during the stall
+            self.failover.note_loss(stream, launch)  # a crash looks like a stall at first
         if is_suspect or self.has_failed_often(stream) or not self._prepare(stream, move):
             stream.context.metrics.count(BROKEN, Break.FROZEN)
             stream.feed(switch)
@@ -125,7 +126,7 @@ class Migrator:
 
     def has_failed_often(self, stream: Stream) -> bool:
         """Check whether it may have crashed a target, or has lately failed on so many that an attempt would too."""
-        if stream in self.replays.suspects.likely_causes:
+        if stream in self.failover.suspects.likely_causes:
             return True
         failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
         now = stream.context.now()
@@ -142,7 +143,7 @@ class Migrator:
             failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
             self._failed_slices[stream] = failed.add(launch, stream.context.now())
         if may_be_cause and has_exited:
-            self.replays.on_target_lost(stream, launch)
+            self.failover.note_loss(stream, launch, has_source=True)
             preparation.move = replace(preparation.move, not_before=stream.context.now() + NOTICE_WAIT)
         if not self.has_failed_often(stream):
             self._route_again(preparation, (launch,))
@@ -240,7 +241,7 @@ class Migrator:
 
     def wake(self) -> None:
         """Retry queued requests, replays and hand-overs, because a worker may have become routable."""
-        self.replays.wake()
+        self.failover.replays.wake()
         self.admission.wake()
         self._hand_over()
 

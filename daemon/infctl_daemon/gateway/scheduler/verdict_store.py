@@ -10,12 +10,10 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
-from infctl.domain.errors import StoreError
-from infctl.ports.store import Delete, KeyValue, Store, WatchEvent
+from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.records.poison import CrashVerdict
 from infctl.store.stamp import ms_of, now_ms, now_text, text_of
-from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.journal.writer import JournalWriter
 
@@ -27,14 +25,12 @@ Verdict = TypeVar("Verdict", bound=CrashVerdict)
 class VerdictStore(Generic[Verdict]):
     """The `records` below `prefix`, by name. `lease` must outlast `TTL_SECONDS`."""
 
-    context: GatewayContext
     store: Store
     writer: JournalWriter
     lease: Callable[[], int]
     prefix: str
     record_type: type[Verdict]
     records: dict[str, Verdict] = field(default_factory=dict)
-    on_change: Callable[[], None] = lambda: None
     _clock_offsets: dict[str, float] = field(default_factory=dict)  # by name: its writer's clock less our monotonic one
 
     def seconds_until(self, name: str, stamp: str) -> float:
@@ -45,23 +41,18 @@ class VerdictStore(Generic[Verdict]):
             return (ms_of(stamp) - writer_ms) / 1000
         return 0.0
 
-    def put(self, name: str, record: Verdict) -> Verdict:
-        record = replace(record, at=now_text(), expires_at=text_of(now_ms() + 1000 * TTL_SECONDS))
-        self.records[name] = record
+    def get(self, name: str) -> Verdict | None:
+        record = self.records.get(name)
+        return record if record and self.seconds_until(name, record.expires_at) > 0 else None
+
+    def put(self, name: str, record: Verdict) -> None:
+        self.records[name] = replace(record, at=now_text(), expires_at=text_of(now_ms() + 1000 * TTL_SECONDS))
         self._clock_offsets[name] = now_ms() - 1000 * time.monotonic()
-        self.writer.put(self.prefix + name, encode(record), self.lease)
-        self.on_change()
-        return record
+        self.writer.put(self.prefix + name, encode(self.records[name]), self.lease)
 
     def delete(self, name: str) -> None:
         del self.records[name]
-        self.writer.discard(self.prefix + name)
-        self.context.spawn(self._delete_key(self.prefix + name))
-        self.on_change()
-
-    async def _delete_key(self, key: str) -> None:
-        with contextlib.suppress(StoreError):  # it expires anyway
-            await self.store.txn([], [Delete(key)])
+        self.writer.delete(self.prefix + name, self.lease)
 
     async def run(self) -> None:
         await follow(self.store, self.prefix, self._replace, self._apply)
@@ -79,4 +70,3 @@ class VerdictStore(Generic[Verdict]):
                 if isinstance(change, WatchEvent):  # a listed record may be of any age
                     self._clock_offsets[name] = ms_of(self.records[name].at) - 1000 * time.monotonic()
         self._clock_offsets = {name: offset for name, offset in self._clock_offsets.items() if name in self.records}
-        self.on_change()

@@ -31,7 +31,7 @@ def received():
 @pytest.fixture
 def attempt(received):
     events = Mock(attempt_ended=lambda attempt: received.append("released"))
-    gateway = Mock(context=context(), replays=Mock(on_failure=lambda stream, event: received.append(event)))
+    gateway = Mock(context=context(), failover=Mock(on_failure=lambda stream, event: received.append(event)))
     gateway.context.spawn = lambda work: None
     gateway.ownership.confirm = lambda stream, event: received.append(event)
     gateway.quarantine.on_failure.return_value = False

@@ -23,7 +23,8 @@ from infctl.store.records.cluster import FaultNotice
 from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.routing.load import ClusterLoad
-from infctl_daemon.gateway.scheduler import replay_queue as module
+from infctl_daemon.gateway.scheduler import failover as module
+from infctl_daemon.gateway.scheduler.failover import Failover
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.suspects import Suspects
@@ -51,15 +52,14 @@ class Gateway:
         table.pools_of = lambda model: [SimpleNamespace(name="p")]
         launches = LaunchWatch(context=context(), table=table, store=Mock(), last_seen=Mock())
         launches.groups = {group: SimpleNamespace(pool="p", role="unified", template_hash="") for group in groups}
-        verdicts = verdicts or VerdictStore(
-            Mock(spawn=lambda call: call.close()), Mock(), Mock(), Mock(), "", PoisonRecord
-        )
+        verdicts = verdicts or VerdictStore(Mock(), Mock(), Mock(), "", PoisonRecord)
         self.suspects = Suspects(context(), table, launches, verdicts)
         self.suspects.digest = lambda stream: stream.id.removesuffix(" again")
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
         self.load_limits = Mock()
-        self.replays = ReplayQueue(context(), self.suspects, self.load_limits)
+        self.replays = ReplayQueue(context())
+        self.failover = Failover(context(), self.replays, self.suspects, self.load_limits)
 
     @property
     def marks(self):
@@ -73,7 +73,7 @@ class Gateway:
 
     def send_again(self, name):
         stream = self.new_request(name)
-        assert self.suspects.find_refusal(stream) is None
+        assert self.suspects.check(stream) is None
         return stream
 
     async def crash(self, launch, *streams):
@@ -95,6 +95,7 @@ class Gateway:
         attempt = SimpleNamespace(base=0, launches=(launch,))
         stream = Mock(id=name, tokens=[1] * 20, state=state, job=job, caller=caller, attempt=attempt, preparation=None)
         stream.ended = asyncio.Event()
+        stream.finish_reason = ""
         stream.feed = lambda event: self.events.append((name, event))
         self.streams[name] = stream
         return stream
@@ -103,7 +104,7 @@ class Gateway:
         notice = FaultNotice(
             fault_id="f1", group="a", launch=launch, generation=1, reason=reason, precedence=precedence
         )
-        self.replays.on_launch_ended(notice, running)
+        self.failover.on_launch_ended(notice, running)
 
 
 def eof(launch: str) -> ev.AttemptBroken:
@@ -134,10 +135,10 @@ async def test_steady_stream_moves_at_once_and_its_crash_counts_once(notice_firs
     if notice_first:
         gateway.end_launch("a-1", stream)
     else:
-        gateway.replays.on_failure(stream, eof("a-1"))
+        gateway.failover.on_failure(stream, eof("a-1"))
         stream.state.launch = "b-1"
         gateway.end_launch("a-1")
-    assert len(gateway.events) == 1
+    assert gateway.events[0][1].launch == "a-1"
     assert gateway.suspects.crashes[stream] == ("a-1",)
     assert not gateway.suspects.find_barred_launches(stream)
 
@@ -157,7 +158,7 @@ async def test_explained_exit_marks_no_stream() -> None:
 async def test_wait_for_the_notice_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "NOTICE_WAIT", 0.05)
     gateway = Gateway()
-    gateway.replays.on_failure(gateway.new_request("s"), eof("a-1"))
+    gateway.failover.on_failure(gateway.new_request("s"), eof("a-1"))
     assert gateway.events == []
     await asyncio.sleep(0.1)
     assert gateway.events == [("s", eof("a-1"))]
@@ -167,7 +168,7 @@ async def test_wait_for_the_notice_times_out(monkeypatch: pytest.MonkeyPatch) ->
 async def test_crash_before_the_response_is_blamed(kind) -> None:
     gateway = Gateway()
     stream = gateway.new_request("s")
-    detector = Mock(replays=gateway.replays, quarantine=Mock(on_failure=lambda *_: False))
+    detector = Mock(failover=gateway.failover, quarantine=Mock(on_failure=lambda *_: False))
     for launch in ("a-1", "b-1"):
         stream.state.launch = launch
         FailureDetector.attempt_failed(detector, Mock(stream=stream, epoch=E2), launch, kind, "gone")
@@ -184,7 +185,7 @@ async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
     assert gateway.suspects.find_barred_launches(earlier) == ["a-1"]
     assert (await gateway.crash("b-0", guilty, later))["guilty"].is_proven
     for innocent in (earlier, later):
-        assert gateway.suspects.find_refusal(innocent) is None
+        assert gateway.suspects.check(innocent) is None
         assert not gateway.suspects.find_barred_launches(innocent)
 
 
@@ -236,12 +237,12 @@ async def test_verdict_of_release_0_4_0_holds() -> None:
     gateway = Gateway()
     record = PoisonRecord(digest="s", model="m", is_refused=True, marks=5, prompt_tokens=3, launches=("a-0",))
     gateway.suspects.verdicts.put("s", record)
-    assert gateway.suspects.find_refusal(gateway.new_request("s")).is_proven
+    assert gateway.suspects.check(gateway.new_request("s")).is_proven
 
 
 def test_broken_connections_do_not_keep_their_streams() -> None:
     gateway = Gateway()
-    gateway.replays.on_failure(gateway.stream("s"), eof("a-1"))
+    gateway.failover.on_failure(gateway.stream("s"), eof("a-1"))
     stream = weakref.ref(gateway.streams.pop("s"))
     gc.collect()
     assert stream() is None
@@ -249,6 +250,6 @@ def test_broken_connections_do_not_keep_their_streams() -> None:
 
 async def test_refused_connection_is_no_evidence() -> None:
     gateway = Gateway()
-    gateway.replays.on_failure(gateway.new_request("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
+    gateway.failover.on_failure(gateway.new_request("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
     gateway.end_launch("a-1")
     assert gateway.marks == {}

@@ -1,0 +1,95 @@
+"""Fails over the streams that have lost their engine, except for the likely causes of its crash."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from infctl.domain.causes import is_unexplained
+from infctl.domain.request import events as ev
+from infctl.domain.request.machine import is_movable
+from infctl.domain.request.poison import has_just_started
+from infctl.store.records.cluster import FaultNotice
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue, sort_by_urgency
+from infctl_daemon.gateway.scheduler.suspects import Suspects
+from infctl_daemon.gateway.streams.stream import Stream
+
+NOTICE_WAIT = 1.0  # seconds that a possible cause of a crash waits for the fault notice
+NOTICE_WINDOW = 30.0  # in which a notice explains a stall too: SGLang dies 4 s after a segfault, later if it dumps core
+PEER_REPORT_WAIT = 0.5  # seconds that a likely cause waits for other gateways' reports of the same crash
+REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
+
+
+class _Loss(NamedTuple):
+    """A stream has lost an engine. One that `has_source` has only lost the target of a move, and goes on."""
+
+    at: float
+    is_starting: bool
+    has_source: bool
+
+
+@dataclass(eq=False)
+class Failover:
+    """A crash counts once against each of its streams, whether the broken connection or the notice comes first."""
+
+    context: GatewayContext
+    replays: ReplayQueue
+    suspects: Suspects
+    load_limits: LoadLimits
+    crash_loads: dict[str, int] = field(default_factory=dict)  # for peers: our streams on launches that just crashed
+    _losses: WeakKeyDictionary[Stream, dict[str, _Loss]] = field(default_factory=WeakKeyDictionary)  # and by launch
+
+    def note_loss(self, stream: Stream, launch: str, *, has_source: bool = False) -> _Loss:
+        """Count the launch's crash against the stream, if a notice tells of one soon."""
+        generated = stream.state.committed - stream.attempt.base if stream.attempt else 0
+        loss = _Loss(self.context.now(), has_source or has_just_started(generated), has_source)
+        self._losses.setdefault(stream, {})[launch] = loss
+        return loss
+
+    def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
+        """Fail over after a broken connection. A stream that could be blamed, or would end, waits for the notice."""
+        if event.kind is not ev.Break.REFUSED or event.spends:  # or the engine never saw it
+            could_be_blamed = self.note_loss(stream, event.launch).is_starting or self.suspects.crashes.get(stream)
+            if could_be_blamed or not (is_movable(stream.state) or stream.state.restartable):
+                asyncio.get_running_loop().call_later(NOTICE_WAIT, stream.feed, event)  # it is stale after a notice
+                return
+        stream.feed(event)
+
+    def on_launch_ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
+        for stream in running:
+            self.note_loss(stream, notice.launch)
+        since = self.context.now() - NOTICE_WINDOW
+        noted = {stream: lost.pop(notice.launch) for stream, lost in self._losses.items() if notice.launch in lost}
+        losses = {stream: loss for stream, loss in noted.items() if loss.at > since and not stream.finish_reason}
+        likely_causes = {}
+        if is_unexplained(notice.reason, notice.precedence):
+            for stream, loss in losses.items():
+                if self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting):
+                    likely_causes[stream] = loss
+                    if loss.has_source:
+                        stream.drop_preparation()
+            self.crash_loads[notice.launch] = len(losses)
+            self.suspects.table.publish_soon()
+            asyncio.get_running_loop().call_later(PEER_REPORT_WAIT, self._judge_crash, notice, likely_causes)
+        self._fail_over(notice, [stream for stream in losses if stream not in likely_causes])
+
+    def _judge_crash(self, notice: FaultNotice, likely_causes: dict[Stream, _Loss]) -> None:
+        self.load_limits.on_crash(notice, self.crash_loads[notice.launch])  # the load may explain it
+        asyncio.get_running_loop().call_later(REPORT_SECONDS, self.crash_loads.pop, notice.launch)
+        why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
+        errors = self.suspects.judge(notice.launch, list(likely_causes), why)
+        for stream, error in errors.items():
+            if not likely_causes[stream].has_source:
+                self.context.counters["poison"] += error.is_proven
+                stream.feed(error)
+        self._fail_over(notice, [stream for stream in likely_causes if stream not in errors])
+
+    def _fail_over(self, notice: FaultNotice, streams: Iterable[Stream]) -> None:
+        for stream in sort_by_urgency(streams):
+            stream.feed(ev.LaunchLost(notice.launch, ev.Break.FAULT, f"{notice.reason} ({notice.fault_id})"))
+        self.replays.wake()
