@@ -51,8 +51,8 @@ class LoadLimits:
         self._crashes.add(Crash(name, notice.launch, min(sent, slots), is_out_of_memory), now)
         crashes = [crash for crash in self._crashes.totals(now) if crash.limit_name == name]
         current = self.verdicts.get(name)
-        groups = sum(_name_limit(other) == name for other in self.launches.groups.values())
-        evidence = load_limit.find_evidence(crashes, sustained, groups, current.limit if current else 0)
+        groups = [other.name for other in self.launches.groups.values() if _name_limit(other) == name]
+        evidence = load_limit.find_evidence(crashes, sustained, len(groups), current.limit if current else 0)
         self.suspects.excuse([crash.launch for crash in evidence if crash.load > sustained])
         if not evidence or self.suspects.find_culprit(notice.launch):
             return  # It counts if crashes go on without that request, which may have been just one too many.
@@ -66,6 +66,7 @@ class LoadLimits:
             setbacks=current.setbacks + current.is_probing if current else 0,
         )  # fmt: skip
         self.verdicts.put(name, record)
+        self.table.set_crash_limits(self.table.cluster_load.crash_limits | dict.fromkeys(groups, limit))  # at once
         why = f"engines crash with {lightest.load} requests, so each group gets at most {limit}"
         hint = f"set maxRunning to {limit}, or lower --mem-fraction-static"
         self.records.announce("pool.load-limited", f"pool/{group.pool}", notice.launch, f"{why}; {hint}", {})
