@@ -29,6 +29,7 @@ RECORDS: dict[str, list[tuple[str, str, type[Record]]]] = {
         ("*/status", "pool_status", PoolStatus),
         ("*/rollout", "rollouts", RolloutControl),
         ("*/answer", "answers", cluster.KnownAnswer),
+        ("*/answer-prefill", "prefill_answers", cluster.KnownAnswer),
         ("*/launch-time", "launch_times", LaunchTime),
         ("*/commits/*", "commits", cluster.ModelCommit),
     ],

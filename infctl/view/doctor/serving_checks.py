@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from infctl.domain.causes import traits
 from infctl.domain.operations.disruption import count_complete_workers
 from infctl.domain.operations.planner.spec import SleepState
-from infctl.store.records.cluster import FaultNotice
+from infctl.store.records.cluster import FaultNotice, KnownAnswer
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import duration, reason_and_message, some_of
 from infctl.view.state.load import failing_groups
@@ -26,11 +26,14 @@ def check_serving(snapshot: Snapshot) -> Iterator[Check]:
         groups_by_pool.get(group.pool, []).append(name)
     for pool, groups in groups_by_pool.items():
         yield from _check_pool(snapshot, pool, groups)
-        yield from _check_canary_tie(snapshot, pool, groups)
+        for answers in (snapshot.answers, snapshot.prefill_answers):
+            yield from _check_canary_tie(snapshot, pool, groups, answers.get(pool))
 
 
-def _check_canary_tie(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> Iterator[Check]:
-    if (answer := snapshot.answers.get(pool)) is None or answer.confirmed:
+def _check_canary_tie(
+    snapshot: Snapshot, pool: str, groups: Sequence[str], answer: KnownAnswer | None
+) -> Iterator[Check]:
+    if answer is None or answer.confirmed:
         return
     voters = [vote.group for vote in (*answer.voices, *answer.refused)]
     serving = [f"group/{group}" for group in voters if group in groups and not find_outage(snapshot, group)]

@@ -54,6 +54,7 @@ class Snapshot:
     launch_times: dict[str, LaunchTime] = field(default_factory=dict)
     commits: dict[tuple[str, str], ModelCommit] = field(default_factory=dict)
     answers: dict[str, KnownAnswer] = field(default_factory=dict)
+    prefill_answers: dict[str, KnownAnswer] = field(default_factory=dict)
     groups: dict[str, GroupSpec] = field(default_factory=dict)
     spec_revisions: dict[str, int] = field(default_factory=dict)
     group_status: dict[str, GroupStatus] = field(default_factory=dict)

@@ -30,3 +30,11 @@ async def test_wrong_first_group_does_not_keep_the_right_one_out(tmp_path):
         await cluster.apply_groups(["c"], tp=1, sim=())
         await until(is_outvoted, 90, "the third group has decided")
         assert [(await watch(cluster.url, body(tokens=8))).ids for _ in range(4)] == [right] * 4
+
+
+async def test_doctor_warns_of_tied_prefill_groups(tmp_path):
+    async with running(tmp_path, groups=()) as cluster:
+        for group, flags in FLAGS.items():
+            await cluster.apply_groups([group], tp=1, sim=flags, role="prefill")
+        await cluster.ready("a", "b", timeout=90)
+        await wait_for_finding(cluster, "group/a and group/b serve, but give different canary answers")
