@@ -59,6 +59,7 @@ class Fleet(contextlib.AsyncExitStack):
         self.gateway_flags: list[str] = []
         self.has_pairs = False  # each replica is then a prefill and a decode group; only under infctl
         self.max_engines = MAX_ENGINES
+        self.slots = SLOTS
         self.gpus: Gpus | None = None
         self.has_valkey = False  # only under infctl, on real processes
         self.folder = folder
@@ -178,7 +179,7 @@ class Infctl(Fleet):
         template = {
             "engine": "sim",
             "modelPath": str(self.folder / MODEL),
-            "maxRunning": SLOTS,
+            "maxRunning": self.slots,
             "engineArgs": self._engine_args,
             "env": ENGINE_ENV,
             **self.template,
@@ -345,7 +346,7 @@ class Control(Fleet):
     async def _keep_running(self, number: int) -> None:
         flags = ("--model-path", str(self.folder / MODEL), "--port", str(self._ports[number]))
         flags += ("--weight-version", content_revision(self.folder / MODEL))  # as under infctl; it decides the tokens
-        flags += ("--max-running-requests", str(SLOTS), *self._engine_args)
+        flags += ("--max-running-requests", str(self.slots), *self._engine_args)
         while True:
             new_flags = self._new_flags.get(number, ())
             engine = await self._spawn(f"engine{number}", "infctl_daemon.engine.sim", *flags, *new_flags)

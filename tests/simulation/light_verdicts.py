@@ -22,11 +22,12 @@ from infctl_daemon.engine.sim import tree
 from infctl_daemon.engine.sim.ranks import scheduler
 from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
 from infctl_daemon.gateway.health.pair_canary import PairCanary
+from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
 from infctl_daemon.node.groups import executor
 from infctl_daemon.node.launch import hub
 from infctl_daemon.node.launch.hub_child import HubReport
 from infctl_daemon.proc import tree as process_tree
-from tests.simulation.agents import Agents
+from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import MODEL, Fleet
 from tests.simulation.gpus import Gpus
 from tests.simulation.scenario import Scenario
@@ -257,6 +258,22 @@ async def _ask_failing_model(seconds: float, fleet: Fleet) -> None:
             await asyncio.sleep(30)
 
 
+async def _swap_during_long_answer(fleet: Fleet) -> None:
+    """The answer takes about as long as a load."""
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http, asyncio.TaskGroup() as tasks:
+        tasks.create_task(send(http, fleet.url, [300], replace(_AGENTS, output_tokens=500), Step(0)))
+        await asyncio.sleep(10)
+        await _ask_failing_model(0, fleet)
+
+
+def _hold_every_request(_: Fleet) -> None:
+    ModelDemand.delays_turn = lambda self, model, _: self.launches.is_giving_way(model)
+
+
+def _use_few_slots(fleet: Fleet) -> None:
+    fleet.slots = AGENTS_PER_REPLICA
+
+
 # The KV store, standbys and stuck processes
 
 
@@ -439,6 +456,12 @@ _SCENARIOS = {
     "silent-nvml": _make_on_gpus(partial(_silence_driver, crash_seconds=1)),
     "broken-model": _make_sleep(1800, 1800),
     "repaired-model": _make_sleep(900, 2100),  # after its second try, which begins the back-off
+    "long-answer": replace(
+        _make(_swap_during_long_answer, SECONDS, set_up_control=_hold_every_request), set_up=(_lighten, _let_pool_sleep)
+    ),
+    "impatient-clients": _make(
+        lambda _: asyncio.sleep(0), SHORT_SECONDS, _use_few_slots, agents=replace(_AGENTS, timeout=10), late_agents=8
+    ),
     "long-kv-outage": _make_kv_store(300),
     "short-kv-outage": _make_kv_store(10),
     "failing-standbys": _make_standby(180),
@@ -471,7 +494,10 @@ _MIN_REPLICAS = {
 }
 LIGHT_SCENARIOS = {
     f"{name}-{replicas}": replace(
-        scenario, replicas=replicas, agents=replace(scenario.agents, count=AGENTS_PER_REPLICA * replicas)
+        scenario,
+        replicas=replicas,
+        agents=replace(scenario.agents, count=AGENTS_PER_REPLICA * replicas),
+        late_agents=scenario.late_agents * replicas,
     )
     for name, scenario in _SCENARIOS.items()
     for replicas in (1, 2, 4)
