@@ -14,7 +14,7 @@ import psutil
 
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import StoreError
-from infctl_daemon.gateway.scheduler.suspects import BARRED
+from infctl_daemon.gateway.scheduler.dispatcher import BARRED
 from infctl_daemon.proc.state_file import GroupState
 from tests.soak.cluster import SoakCluster
 from tests.soak.pauses import measure_outage, measure_pause

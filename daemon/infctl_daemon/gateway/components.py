@@ -360,6 +360,7 @@ class Components:
         limits = VerdictStore(*etcd, context.keys.load_limits, LoadLimitRecord)
         self._suspects = Suspects(context, table, launches, requests)
         load_limits = LoadLimits(context, table, launches, self._suspects, limits, self.records)
+        table.cluster_load.find_crash_limit = load_limits.find_limit
         self.replays = ReplayQueue(context)
         self._failover = Failover(context, self.replays, self._suspects, load_limits)
         self._crash_handling = launches, lease, requests, limits, load_limits

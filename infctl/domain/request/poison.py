@@ -13,7 +13,6 @@ from infctl.domain.backoff import backoff_delay
 MARKS_FOR_REFUSAL = 2
 UNLUCKY_CRASHES = 2  # an innocent request may follow a poison one through so many
 MAX_LAUNCHES = 16  # by then the refusal has reached its longest
-MAX_RIVALS = 7  # if more requests start at once, their number is a likelier cause than one of them
 DOUBTFUL_REFUSAL_SECONDS = 600.0  # one load of a large model; it may hit an innocent request
 FIRST_REFUSAL_SECONDS = 3600.0  # outlasts most clients' retries
 MAX_REFUSAL_SECONDS = 86_400.0  # an engine may be repaired without a new template

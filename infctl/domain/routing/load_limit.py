@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load
@@ -23,7 +22,7 @@ class Crash(NamedTuple):
     is_out_of_memory: bool = False
 
 
-def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: int = 0) -> list[Crash]:
+def find_evidence(crashes: list[Crash], sustained: int, groups: int, limit: int = 0) -> list[Crash]:
     """Return the crashes that call for a lower limit after the last one, or [].
 
     `sustained` is the most requests that one of the `groups` has lately run for a while. `limit` is the present one.

@@ -30,7 +30,6 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     """`tools/crashes/requests/<digest>`: a suspect, whose `marks` pass to a request that is sent again.
 
     `is_refused`: it is poison, and not just one of several likely causes. `stream` and `principal` say who sent it.
-    `rivals` counts the other suspects of its first crash that were left at its first refusal.
     """
 
     digest: str
@@ -41,7 +40,6 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     output_tokens: int = 0
     stream: str = ""
     principal: str = ""
-    rivals: int = 0
     refused_until: str = ""  # release 0.4.0 refused a poison request until its record expired
 
     @property

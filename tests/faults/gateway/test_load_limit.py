@@ -126,3 +126,39 @@ async def test_load_that_grows_slowly_is_limited_although_a_request_was_blamed(t
         assert all("migration limit" in error["message"] for error in errors), "that crash counts against no request"
         for sender in senders:
             sender.cancel()
+
+
+async def send_bursts(cluster, groups):
+    """Crash the group `a` three times."""
+    for turn in range(3):
+        await cluster.healthy(*groups)
+        await asyncio.sleep(2)
+        requests = (body([20 + number, 20 + turn], 40) for number in range(20))
+        await asyncio.gather(*(watch(cluster.url, request, group="a") for request in requests))
+
+
+@pytest.mark.simulated
+async def test_limit_begins_beside_a_group_with_few_slots(tmp_path):
+    async with running(tmp_path, ("b",), tp=1, sim=SIM, maxRunning=4) as cluster:
+        await asyncio.gather(*(watch(cluster.url, body([20 + number], 160)) for number in range(4)))
+        await cluster.apply_groups(("a",), tp=1, sim=SIM, maxRunning=64)
+        await send_bursts(cluster, "ab")
+        assert (await read_limit(cluster)).limit == 10
+
+
+@pytest.mark.simulated
+async def test_new_limit_holds_for_the_requests_that_its_crash_excuses(tmp_path):
+    async with running(tmp_path, tp=1, sim=(*SIM, "--sim-load-seconds=10")) as cluster:
+        await send_bursts(cluster, "ab")
+        assert [fault.group for fault in await cluster.faults()] == ["a"] * 3
+
+
+@pytest.mark.simulated
+async def test_load_of_the_only_replica_does_not_count_towards_a_raise(tmp_path):
+    sim = (*SIM, "--sim-load-seconds=35")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool={"launchWaitSeconds": 200}) as cluster:
+        await send_bursts(cluster, "a")
+        await asyncio.sleep(15)
+        assert not (await read_limit(cluster)).is_probing
+        await asyncio.sleep(20)
+        assert (await read_limit(cluster)).is_probing

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from infctl.domain.model import Endpoint
 from infctl.domain.routing.kv_pressure import limit
@@ -19,7 +19,7 @@ class ClusterLoad:
         self.load: dict[str, int] = {}
         self.own_load: dict[str, int] = {}  # excludes peers, where we are guaranteed a share
         self.limits: dict[str, int] = {}  # for launches under KV pressure
-        self.crash_limits: dict[str, int] = {}  # by group, where crashes have followed load
+        self.find_crash_limit: Callable[[Endpoint], int | None] = lambda _: None  # where crashes have followed load
         self.soon: dict[str, int] = {}
         self.peer_load = ALONE
         self._own: dict[str, int] = {}
@@ -37,7 +37,7 @@ class ClusterLoad:
 
     def is_at_crash_limit(self, endpoint: Endpoint, own_load: int) -> bool:
         """Reports are too old to keep a hard limit, so each gateway that has streams also keeps to its share."""
-        if (crash_limit := self.crash_limits.get(endpoint.group)) is None:
+        if (crash_limit := self.find_crash_limit(endpoint)) is None:
             return False
         peers = self.peer_load
         gateways = min(peers.gateways, 1 + len(peers.demands.get(endpoint.model, ())))

@@ -332,12 +332,6 @@ class RoutingTable:
         if self._set_health(launch, replace(health, quarantine="", is_stalled=False)):
             notify(self.on_capacity)
 
-    def set_crash_limits(self, limits: dict[str, int]) -> None:
-        """Set the most requests that each group may get, where crashes have followed load."""
-        if limits != self.cluster_load.crash_limits:
-            self.cluster_load.crash_limits = limits
-            notify(self.on_capacity)
-
     def set_unreachable(self, launch: str, is_unreachable: bool) -> bool:
         """Return whether that is news."""
         is_news = self._set_health(launch, replace(self.health_of(launch), is_unreachable=is_unreachable))

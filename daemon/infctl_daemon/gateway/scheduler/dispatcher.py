@@ -43,7 +43,7 @@ from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slot_queue import is_replay
-from infctl_daemon.gateway.scheduler.suspects import BARRED, Suspects
+from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement, Queued
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
@@ -59,6 +59,7 @@ from infctl_daemon.gateway.upstream.request import EngineRequest, address, boots
 from infctl_engine.protocol import Options, checksum, steps_of
 
 NO_PROMPT_LOGPROBS_ON_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
+BARRED = "it may have crashed an engine, so it does not go to the last ready group"
 
 
 @dataclass(eq=False)
@@ -155,13 +156,13 @@ class Dispatcher(StreamObserver):
             prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
             return self._send(stream, epoch, prepared.route, prompt, prepared.choice)
         route = self.router.route(stream, effect, prompt)
+        if self.suspects.must_wait(stream, has_group=not isinstance(route, NoRoute), has_slot=isinstance(route, Route)):
+            return ev.LaunchAwaited(epoch)
         if isinstance(route, Queued):
             return route
         if isinstance(route, NoRoute):
             self.replays.add_waiting(stream, epoch)
             return self._explain(stream, effect, route)
-        if self.suspects.must_wait(stream):
-            return ev.LaunchAwaited(epoch)
         choice = prompt.choice(route.prefill or route.decoder)
         if (outcome := self._check_route(stream, effect, route, prompt)) is not None:
             return outcome

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -20,7 +19,8 @@ from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.stream import Stream
 
 NOTICE_WAIT = 1.0  # seconds that a possible cause of a crash waits for the fault notice
-NOTICE_WINDOW = 30.0  # in which a notice explains a stall too: SGLang dies 4 s after a segfault, later if it dumps core
+NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection,
+STALL_NOTICE_WINDOW = 30.0  # or a stall: SGLang dies 4 s after a segfault, and later if it dumps core
 PEER_REPORT_WAIT = 0.5  # seconds that a likely cause waits for other gateways' reports of the same crash
 REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 
@@ -28,7 +28,7 @@ REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it wit
 class _Loss(NamedTuple):
     """A stream has lost an engine. One that `has_source` has only lost the target of a move, and goes on."""
 
-    at: float
+    expires_at: float
     is_starting: bool
     has_source: bool
 
@@ -44,10 +44,10 @@ class Failover:
     crash_loads: dict[str, int] = field(default_factory=dict)  # for peers: our streams on launches that just crashed
     _losses: WeakKeyDictionary[Stream, dict[str, _Loss]] = field(default_factory=WeakKeyDictionary)  # and by launch
 
-    def note_loss(self, stream: Stream, launch: str, *, has_source: bool = False) -> _Loss:
-        """Count the launch's crash against the stream, if a notice tells of one soon."""
+    def note_loss(self, stream: Stream, launch: str, seconds: float = NOTICE_WINDOW, has_source: bool = False) -> _Loss:
+        """Count the launch's crash against the stream, if a notice tells of one within `seconds`."""
         generated = stream.state.committed - stream.attempt.base if stream.attempt else 0
-        loss = _Loss(self.context.now(), has_source or has_just_started(generated), has_source)
+        loss = _Loss(self.context.now() + seconds, has_source or has_just_started(generated), has_source)
         self._losses.setdefault(stream, {})[launch] = loss
         return loss
 
@@ -60,19 +60,17 @@ class Failover:
                 return
         stream.feed(event)
 
-    def on_launch_ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
+    def on_launch_ended(self, notice: FaultNotice, running: list[Stream]) -> None:
         for stream in running:
             self.note_loss(stream, notice.launch)
-        since = self.context.now() - NOTICE_WINDOW
+        now = self.context.now()
         noted = {stream: lost.pop(notice.launch) for stream, lost in self._losses.items() if notice.launch in lost}
-        losses = {stream: loss for stream, loss in noted.items() if loss.at > since and not stream.finish_reason}
+        losses = {stream: loss for stream, loss in noted.items() if now < loss.expires_at and not stream.finish_reason}
         likely_causes = {}
         if is_unexplained(notice.reason, notice.precedence):
             for stream, loss in losses.items():
-                if self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting):
-                    likely_causes[stream] = loss
-                    if loss.has_source:
-                        stream.drop_preparation()
+                self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting)
+            likely_causes = {stream: loss for stream, loss in losses.items() if stream in self.suspects.likely_causes}
             self.crash_loads[notice.launch] = len(losses)
             self.suspects.table.publish_soon()
             asyncio.get_running_loop().call_later(PEER_REPORT_WAIT, self._judge_crash, notice, likely_causes)
@@ -80,16 +78,19 @@ class Failover:
 
     def _judge_crash(self, notice: FaultNotice, likely_causes: dict[Stream, _Loss]) -> None:
         self.load_limits.on_crash(notice, self.crash_loads[notice.launch])  # the load may explain it
-        asyncio.get_running_loop().call_later(REPORT_SECONDS, self.crash_loads.pop, notice.launch)
+        asyncio.get_running_loop().call_later(REPORT_SECONDS, self.crash_loads.pop, notice.launch, None)
         why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
         errors = self.suspects.judge(notice.launch, list(likely_causes), why)
         for stream, error in errors.items():
-            if not likely_causes[stream].has_source:
-                self.context.counters["poison"] += error.is_proven
+            if likely_causes[stream].has_source:
+                stream.drop_preparation()
+            else:
                 stream.feed(error)
+        if poisonous := sum(error.is_proven for error in errors.values()):
+            self.context.counters["poison"] += poisonous
         self._fail_over(notice, [stream for stream in likely_causes if stream not in errors])
 
-    def _fail_over(self, notice: FaultNotice, streams: Iterable[Stream]) -> None:
+    def _fail_over(self, notice: FaultNotice, streams: list[Stream]) -> None:
         for stream in sort_by_urgency(streams):
             stream.feed(ev.LaunchLost(notice.launch, ev.Break.FAULT, f"{notice.reason} ({notice.fault_id})"))
         self.replays.wake()

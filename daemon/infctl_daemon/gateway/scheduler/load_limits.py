@@ -19,7 +19,7 @@ from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.suspects import Suspects
-from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
+from infctl_daemon.gateway.scheduler.verdict_store import TTL_SECONDS, VerdictStore
 
 SUSTAINED_SECONDS = 5  # longer than a peer's report may be old, and than a crash takes to be noticed
 
@@ -37,6 +37,13 @@ class LoadLimits:
     _loads: dict[str, list[int]] = field(default_factory=dict)  # by launch, in the last seconds
     _crashes: RecentCounts[Crash] = field(default_factory=lambda: RecentCounts(EVIDENCE_SECONDS))
     _sustained: RecentCounts[tuple[str, int, int]] = field(default_factory=lambda: RecentCounts(EVIDENCE_SECONDS))
+    _served: RecentCounts[LoadLimitRecord] = field(default_factory=lambda: RecentCounts(TTL_SECONDS))  # in seconds
+
+    def find_limit(self, endpoint: Endpoint) -> int | None:
+        """One group tries a higher limit first, so that a step too far crashes only that."""
+        if not self.verdicts.records or (record := self.verdicts.get(_name_limit(endpoint))) is None:
+            return None
+        return raise_limit(record.limit) if record.is_probing and endpoint.group == record.group else record.limit
 
     def on_crash(self, notice: FaultNotice, own_load: int) -> None:
         """Weigh an unexplained exit of an engine that had `own_load` requests from this gateway."""
@@ -48,13 +55,13 @@ class LoadLimits:
         samples = [(load, slots) for of_limit, load, slots in self._sustained.totals(now) if of_limit == name]
         sustained, slots = max(samples, default=(0, sent))  # requests beyond its slots only wait in the engine
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
-        self._crashes.add(Crash(name, notice.launch, min(sent, slots), is_out_of_memory), now)
+        self._crashes.add(Crash(name, notice.launch, min(sent, group.max_running or slots), is_out_of_memory), now)
         crashes = [crash for crash in self._crashes.totals(now) if crash.limit_name == name]
         current = self.verdicts.get(name)
-        groups = [other.name for other in self.launches.groups.values() if _name_limit(other) == name]
-        evidence = load_limit.find_evidence(crashes, sustained, len(groups), current.limit if current else 0)
+        groups = sum(_name_limit(other) == name for other in self.launches.groups.values())
+        evidence = load_limit.find_evidence(crashes, sustained, groups, current.limit if current else 0)
         self.suspects.excuse([crash.launch for crash in evidence if crash.load > sustained])
-        if not evidence or self.suspects.find_culprit(notice.launch):
+        if not evidence or len(self.suspects.list_refused(notice.launch)) == 1:
             return  # It counts if crashes go on without that request, which may have been just one too many.
         lightest = min(evidence, key=lambda crash: crash.load)
         if current and (notice.launch in current.launches or lightest.load > raise_limit(current.limit)):
@@ -66,7 +73,6 @@ class LoadLimits:
             setbacks=current.setbacks + current.is_probing if current else 0,
         )  # fmt: skip
         self.verdicts.put(name, record)
-        self.table.set_crash_limits(self.table.cluster_load.crash_limits | dict.fromkeys(groups, limit))  # at once
         why = f"engines crash with {lightest.load} requests, so each group gets at most {limit}"
         hint = f"set maxRunning to {limit}, or lower --mem-fraction-static"
         self.records.announce("pool.load-limited", f"pool/{group.pool}", notice.launch, f"{why}; {hint}", {})
@@ -75,15 +81,10 @@ class LoadLimits:
         while True:
             await asyncio.sleep(1)
             self._sample_loads()
-            limits: dict[str, int] = {}
-            for name, record in list(self.verdicts.records.items()):
-                groups = [group for group in self.launches.groups.values() if _name_limit(group) == name]
-                limits |= dict.fromkeys((group.name for group in groups), record.limit)
-                if record.is_probing:  # one group goes first, so that a step too far crashes only that
-                    limits[record.group] = raise_limit(record.limit)
-                if self.launches.groups:  # or they have not been listed yet
-                    self._review(name, record, groups)
-            self.table.set_crash_limits(limits)
+            if self.verdicts.records and self.launches.groups:
+                for name, record in list(self.verdicts.records.items()):
+                    self._review(name, record, self.context.now())
+                self.table.on_capacity()
 
     def _sample_loads(self) -> None:
         previous, self._loads = self._loads, {}
@@ -93,15 +94,17 @@ class LoadLimits:
             loads = self._loads[endpoint.launch] = [*previous.get(endpoint.launch, [0]), load][-SUSTAINED_SECONDS:]
             self._sustained.add((_name_limit(endpoint), min(loads), endpoint.max_running), self.context.now())
 
-    def _review(self, name: str, record: LoadLimitRecord, groups: list[GroupSpec]) -> None:
+    def _review(self, name: str, record: LoadLimitRecord, now: float) -> None:
         """End the limit or raise it, if it is time."""
+        groups = [group for group in self.launches.groups.values() if _name_limit(group) == name]
         serving = [endpoint.group for endpoint in self.table.endpoints() if _name_limit(endpoint) == name]
         slots = [group.max_running for group in groups]  # a launch keeps its own until it is restarted
         slots += [launch.max_running for group in groups if (launch := self.table.of_group(group.name))]
-        age = -self.verdicts.seconds_until(name, record.at)
+        step_seconds = RAISE_SECONDS[min(record.setbacks, len(RAISE_SECONDS) - 1)]
+        self._served.add(record, now, 1 if serving else 0)
         if all(0 < count <= record.limit for count in slots) or record.limit >= END_FACTOR * record.crash_load:
             self.verdicts.delete(name)
-        elif serving and age >= RAISE_SECONDS[min(record.setbacks, len(RAISE_SECONDS) - 1)]:
+        elif serving and self._served.totals(now)[record] >= step_seconds:
             limit = raise_limit(record.limit) if record.is_probing and record.group in serving else record.limit
             self.verdicts.put(name, replace(record, limit=limit, is_probing=True, group=min(serving)))
 

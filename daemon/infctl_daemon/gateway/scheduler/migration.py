@@ -24,7 +24,7 @@ from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.failover import NOTICE_WAIT, Failover
+from infctl_daemon.gateway.scheduler.failover import NOTICE_WAIT, PEER_REPORT_WAIT, STALL_NOTICE_WINDOW, Failover
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.preparation import Move, Preparation
 from infctl_daemon.gateway.scheduler.router import Router
@@ -89,7 +89,7 @@ class Migrator:
         move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), since, avoid=stream.state.excluded)
         stream.moved_as_suspect |= is_suspect
         if stream.attempt and stream.state.committed > stream.attempt.base:  # or it came during the stall
-            self.failover.note_loss(stream, launch)  # a crash looks like a stall at first
+            self.failover.note_loss(stream, launch, STALL_NOTICE_WINDOW)  # a crash looks like a stall at first
         if is_suspect or self.has_failed_often(stream) or not self._prepare(stream, move):
             stream.context.metrics.count(BROKEN, Break.FROZEN)
             stream.feed(switch)
@@ -144,7 +144,8 @@ class Migrator:
             self._failed_slices[stream] = failed.add(launch, stream.context.now())
         if may_be_cause and has_exited:
             self.failover.note_loss(stream, launch, has_source=True)
-            preparation.move = replace(preparation.move, not_before=stream.context.now() + NOTICE_WAIT)
+            judged_at = stream.context.now() + NOTICE_WAIT + PEER_REPORT_WAIT
+            preparation.move = replace(preparation.move, not_before=judged_at)
         if not self.has_failed_often(stream):
             self._route_again(preparation, (launch,))
 

@@ -7,9 +7,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-import msgspec
 import structlog
-from msgspec.structs import replace
+from msgspec import json, structs
 
 from infctl.domain.ids import request_of
 from infctl.domain.model import EndpointState
@@ -31,9 +30,8 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 MAX_RECORDS = 4096  # the streams of several full decode nodes
 RENEW_SECONDS = 300.0  # at most one write in this time, however often a refused request comes
-MAX_WAIT_SECONDS = 30.0  # behind other suspects: a dozen long prefills, and less than clients' timeouts
+MAX_WAIT = 30.0  # seconds behind other suspects: a dozen long prefills, and less than clients' timeouts
 MAX_DELAY_SECONDS = 7.5  # three such prefills: few crashes have over four suspects, and their clients may have left
-BARRED = "it may have crashed an engine, so it does not go to the last ready group"
 NOT_REPLAYED = "this request may have crashed it, so it was not sent again"
 
 
@@ -53,6 +51,7 @@ class Suspects(StreamObserver):
     likely_causes: WeakKeyDictionary[Stream, ev.Condemned | None] = field(default_factory=WeakKeyDictionary)
     _digests: WeakKeyDictionary[Stream, str] = field(default_factory=WeakKeyDictionary)
     _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
+    _behind_since: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _last_sent: WeakValueDictionary[str, Stream] = field(default_factory=WeakValueDictionary)  # by model
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
@@ -63,7 +62,7 @@ class Suspects(StreamObserver):
             request = stream.job.request
             sampling = {name: value for name, value in request.sampling.items() if name != "sampling_seed"}
             content = request.model, sampling, request.max_new, request.extra, list(stream.job.prompt_ids)
-            self._digests[stream] = hashlib.sha256(msgspec.json.encode(content)).hexdigest()[:32]
+            self._digests[stream] = hashlib.sha256(json.encode(content)).hexdigest()[:32]
         return self._digests[stream]
 
     def _find_record(self, stream: Stream) -> PoisonRecord | None:
@@ -87,60 +86,56 @@ class Suspects(StreamObserver):
         if len(records) >= MAX_RECORDS:
             self.verdicts.delete(min(records, key=lambda digest: (records[digest].marks, records[digest].at)))
         spec = self.launches.groups.get(group)
-        suspects = (other for other in records.values() if other.marks and other.launches == self.crashes[stream][:1])
         record = PoisonRecord(
             digest=self.digest(stream), model=stream.job.request.model, prompt_tokens=stream.job.prompt_tokens,
             output_tokens=len(stream.tokens), stream=stream.id, principal=stream.caller.principal.name,
             launches=self.crashes[stream], marks=marks, group=group, template_hash=spec.template_hash if spec else "",
-            rivals=max(0, len(list(suspects)) - 1) if marks == MARKS_FOR_REFUSAL else 0,
         )  # fmt: skip
         self._put(record)
 
     def _put(self, record: PoisonRecord) -> None:
         if record.marks >= MARKS_FOR_REFUSAL:
             seconds = poison.choose_refusal_seconds(record.marks, is_poison=record.is_refused)
-            record = replace(record, refused_until=text_of(now_ms() + 1000 * seconds))
+            record = structs.replace(record, refused_until=text_of(now_ms() + 1000 * seconds))
         self.verdicts.put(record.digest, record)
 
-    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> bool:
-        """Count a crash against a stream that was in it. Return whether it is a likely cause."""
+    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> None:
+        """Count a crash against a stream that was in it."""
         record = self._find_record(stream) if is_starting or stream in self.crashes else None
         earlier = record.launches if record and is_starting else self.crashes.get(stream, ())
         crashes = self.crashes[stream] = tuple(dict.fromkeys((*earlier, launch)))[-MAX_LAUNCHES:]
-        if not is_starting and len(crashes) == 1:  # two crashes are rarely chance, and a replay may cost a third engine
-            return False
+        if not is_starting and len(crashes) == 1 and not self._refuse(record):
+            return  # but two crashes are rarely chance, and a replay may cost a third engine
         self.likely_causes[stream] = None
         if record and (launch in record.launches or self._refuse(record)):  # a copy has been counted
-            return True
+            return
         marks = poison.count_marks(record.marks if record else 0, len(crashes), is_starting=is_starting)
         self._remember(stream, group, marks)
         if marks:
             log.info("stream.suspected", request_id=request_of(stream.id) or stream.id, marks=marks, launches=crashes)
         if marks >= MARKS_FOR_REFUSAL:
             self._refused.add(stream.job.request.model, self.context.now())
-        return True
 
-    def find_culprit(self, launch: str) -> PoisonRecord | None:
-        """Return the request that stands out as the cause of this crash: the only one that it has got refused."""
+    def list_refused(self, launch: str) -> list[PoisonRecord]:
+        """Return the requests that this crash has got refused. If there is just one, it is poison."""
         records = self.verdicts.records.values()
-        refused = [record for record in records if record.marks >= MARKS_FOR_REFUSAL and launch in record.launches[-1:]]
-        return refused[0] if len(refused) == 1 else None
+        return [record for record in records if record.marks >= MARKS_FOR_REFUSAL and launch in record.launches[-1:]]
 
-    def excuse(self, launches: Collection[str], culprit: PoisonRecord | None = None) -> None:
-        """Forget crashes that the load explains, or the `culprit`."""
+    def excuse(self, launches: Collection[str], culprits: Collection[PoisonRecord] = ()) -> None:
+        """Forget crashes that the load explains, or the `culprits`."""
         for stream, crashes in list(self.crashes.items()):
             self.crashes[stream] = tuple(launch for launch in crashes if launch not in launches)
         for record in list(self.verdicts.records.values()):
-            if record.launches and record.launches[-1] in launches and record is not culprit:
+            if record.launches and record.launches[-1] in launches and record not in culprits:
                 self.verdicts.delete(record.digest)
 
     def judge(self, launch: str, streams: Sequence[Stream], why: str) -> dict[Stream, ev.Condemned]:
         """Return the errors of these likely causes, and clear the rest. Other gateways' must be stored by now."""
-        if culprit := self.find_culprit(launch):
-            self.excuse(culprit.launches, culprit)
-            if culprit in map(self._find_record, streams) and culprit.rivals <= poison.MAX_RIVALS:
-                self._put(replace(culprit, is_refused=True))
-                log.error("stream.poison", stream=culprit.stream, why=why)
+        refused = self.list_refused(launch)
+        self.excuse({crashed for record in refused for crashed in record.launches}, refused)
+        if len(refused) == 1 and refused[0] in map(self._find_record, streams):
+            self._put(structs.replace(refused[0], is_refused=True))
+            log.error("stream.poison", stream=refused[0].stream, why=why)
         errors = {}
         for stream in streams:
             if refusal := self._refuse(self._find_record(stream), f"{why}; "):
@@ -167,7 +162,7 @@ class Suspects(StreamObserver):
             return None
         end = text_of(now_ms() + 1000 * seconds)
         if -self.verdicts.seconds_until(record.digest, record.at) > RENEW_SECONDS:
-            self.verdicts.put(record.digest, replace(record, refused_until=end))
+            self.verdicts.put(record.digest, structs.replace(record, refused_until=end))
         deed = "has crashed engines" if record.is_refused else "was one of several that may have crashed engines"
         why = f"{prefix}this request {deed}, and is refused until {end} (digest {record.digest})"
         return ev.Condemned(why, is_proven=record.is_refused)
@@ -184,18 +179,22 @@ class Suspects(StreamObserver):
         ]
         return [min(ranks)[-1]] if ranks and self.launches.has_several_groups(suspect.model, role) else ()
 
-    def must_wait(self, stream: Stream) -> bool:
-        """Call this with a route. Suspects start apart, so that a second crash does not get innocent ones refused."""
-        if (suspect := self._find_suspect(stream)) is None:
+    def must_wait(self, stream: Stream, *, has_group: bool, has_slot: bool) -> bool:
+        """Suspects start apart, so that a second crash does not get innocent ones refused."""
+        if not has_group:
+            self._starts_at.pop(stream, None)  # its delay begins anew when it has one
+        if not has_slot or (suspect := self._find_suspect(stream)) is None:
+            self._behind_since.pop(stream, None)
             return False
+        now = self.context.now()
         if stream not in self._starts_at:  # other gateways' suspects come at the same moment, and sort the same way
-            records = self.verdicts.records.values()
-            digests = sorted(other.digest for other in records if other.marks and other.group == suspect.group)
+            records = (record for record in self.verdicts.records.values() if record.marks)
+            digests = sorted(record.digest for record in records if record.launches[-1:] == suspect.launches[-1:])
             place = digests.index(suspect.digest) if self.table.cluster_load.peer_load.gateways > 1 else 0
-            self._starts_at[stream] = self.context.now() + MAX_DELAY_SECONDS * place / max(3, len(digests) - 1)
+            self._starts_at[stream] = now + MAX_DELAY_SECONDS * place / max(3, len(digests) - 1)
         ahead = self._last_sent.get(suspect.model, stream)
         is_behind = ahead is not stream and (ahead.attempt or ahead.preparation) and self._find_suspect(ahead)
-        if self.context.now() < self._starts_at[stream] + (MAX_WAIT_SECONDS if is_behind else 0):
+        if now < self._starts_at[stream] or (is_behind and now - self._behind_since.setdefault(stream, now) < MAX_WAIT):
             return True
         self._last_sent[suspect.model] = stream
         return False
@@ -206,13 +205,12 @@ class Suspects(StreamObserver):
         if not self.crashes.get(stream) or (stream in self.likely_causes and not stream.finish_reason):
             return
         record = self._find_record(stream)
-        if record is None:
-            if stream.state.owned and not stream.finish_reason:  # its client may send it again
-                self._remember(stream, stream.placement.group, 0)
-        elif stream.finish_reason and not (record.is_refused and self._refuse(record)):
+        if record is None and stream.state.owned and not stream.finish_reason:  # its client may send it again
+            self._remember(stream, stream.placement.group, 0)
+        elif record and stream.finish_reason and not (record.is_refused and self._refuse(record)):
             self.verdicts.delete(record.digest)
-        elif not has_just_started(len(stream.tokens)) and record.marks == len(record.launches) == 1:
-            self._put(replace(record, marks=0))  # it got past its prefill before its client left
+        elif record and not has_just_started(len(stream.tokens)) and record.marks == len(record.launches) == 1:
+            self._put(structs.replace(record, marks=0))  # it got past its prefill before its client left
 
     def count_by_model(self) -> dict[str, PoisonCounts]:
         """The controller does not blame a new template for the crashes of a few requests."""

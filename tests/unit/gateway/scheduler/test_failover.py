@@ -201,10 +201,10 @@ async def test_suspects_start_one_after_another() -> None:
     first, second = map(gateway.new_request, ("first", "second"))
     await gateway.crash("a-0", first, second)
     first, second = map(gateway.send_again, ("first", "second"))
-    assert not gateway.suspects.must_wait(first)
-    assert gateway.suspects.must_wait(second)
+    assert not gateway.suspects.must_wait(first, has_group=True, has_slot=True)
+    assert gateway.suspects.must_wait(second, has_group=True, has_slot=True)
     first.tokens = [1, 1]
-    assert not gateway.suspects.must_wait(second)
+    assert not gateway.suspects.must_wait(second, has_group=True, has_slot=True)
 
 
 async def test_suspects_of_two_gateways_are_not_called_poison() -> None:
@@ -216,21 +216,14 @@ async def test_suspects_of_two_gateways_are_not_called_poison() -> None:
     assert [gateway.events[-1][1].is_proven for gateway in streams] == [False, False]
 
 
-async def test_one_of_a_burst_is_poison_only_after_a_third_crash() -> None:
+async def test_one_of_two_refused_suspects_is_poison_after_a_third_crash() -> None:
     gateway = Gateway()
-    guilty, *others = (gateway.new_request(str(number)) for number in range(20))
-    await gateway.crash("a-0", guilty, *others)
-    assert not (await gateway.crash("b-0", gateway.send_again("0")))["0"].is_proven
+    await gateway.crash("a-0", *map(gateway.new_request, "01"))
+    errors = await gateway.crash("b-0", *map(gateway.send_again, "01"))
+    assert [error.is_proven for error in errors.values()] == [False, False]
     gateway.suspects.verdicts._clock_offsets["0"] += 1000 * DOUBTFUL_REFUSAL_SECONDS + 1
     assert (await gateway.crash("b-1", gateway.send_again("0")))["0"].is_proven
-
-
-async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison() -> None:
-    """The second crash comes while the gateway still waits for its peers' reports of the first."""
-    gateway = Gateway()
-    burst = [gateway.new_request(str(number)) for number in range(20)]
-    await asyncio.gather(gateway.crash("a-0", *burst), gateway.crash("b-0", gateway.new_request("0 again")))
-    assert not dict(gateway.events)["0 again"].is_proven
+    assert gateway.marks == {"0": 3}, "the other one is cleared"
 
 
 async def test_verdict_of_release_0_4_0_holds() -> None:

@@ -1,0 +1,123 @@
+"""Innocent requests that share a crash with a poison one are served, whatever happens while they wait."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+
+import pytest
+
+from tests.faults.gateway.test_poison import BAD_REQUEST, FAST_RESTART, POISON, SIM, send_with_retries
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.one_replica import post
+from tests.support.network.net import free_ports
+
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
+
+SLOW_PREFILL = (*SIM, "--sim-prefill-rate=500", "--sim-keep-no-prefix")
+WAITING_POOL = {"launchWaitSeconds": 200}
+
+
+async def make_suspects(cluster, requests):
+    """Crash the engine during their prefills, unless the last one does."""
+    answers = asyncio.gather(*(watch(cluster.url, request) for request in requests))
+    if POISON not in requests[-1]["prompt"]:
+        await asyncio.sleep(0.3)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+    assert all("not sent again" in seen.error["message"] for seen in await answers)
+    await cluster.healthy("a")
+
+
+async def send_in_order(url, requests):
+    clients = []
+    for request in requests:
+        clients.append(asyncio.create_task(send_with_retries(url, request)))
+        await asyncio.sleep(0.05)
+    return asyncio.gather(*clients)
+
+
+async def test_suspects_start_apart_after_a_kill_in_their_wait(tmp_path):
+    """The load takes longer than a suspect waits for others."""
+    sim = (*SLOW_PREFILL, "--sim-load-seconds=40")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool=WAITING_POOL) as cluster:
+        requests = [body([20] * 600, 10), body([21] * 600, 10), body([22] * 600 + [POISON], 10)]
+        await make_suspects(cluster, requests)
+        await asyncio.sleep(2)
+        outcomes = await send_in_order(cluster.url, requests)
+        (await cluster.rank("a", 0)).kill()
+        assert await outcomes == [None, None, "poison"]
+
+
+async def test_suspects_start_apart_if_the_slots_fill_in_their_wait(tmp_path):
+    async with running(tmp_path, ("a",), tp=1, sim=SLOW_PREFILL, pool=WAITING_POOL, maxRunning=4) as cluster:
+        requests = [body([20] * 600, 900), body([21] * 600, 10), body([22] * 600 + [POISON], 10)]
+        await make_suspects(cluster, requests)
+        outcomes = await send_in_order(cluster.url, requests)
+        others = await send_in_order(cluster.url, [body([40 + number], 900) for number in range(3)])
+        assert await outcomes == [None, None, "poison"]
+        assert await others == [None] * 3
+
+
+async def test_suspects_of_an_earlier_crash_do_not_bring_the_starts_closer(tmp_path):
+    sim = (*SLOW_PREFILL, "--sim-load-seconds=10")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool=WAITING_POOL) as cluster:
+        other_url, _ = await cluster.spawn_gateway("gw2", "gw2")
+        await make_suspects(cluster, [body([30 + number] * 300, 5) for number in range(12)])  # none is sent again
+        await asyncio.sleep(5)
+        innocent = send_with_retries(other_url, body([20] * 900, 20))
+        guilty = send_with_retries(cluster.url, body([21] * 900 + [POISON]))
+        assert await asyncio.gather(innocent, guilty) == [None, "poison"]
+
+
+async def test_suspect_whose_client_leaves_holds_up_no_other(tmp_path):
+    sim = ("--sim-prefill-rate=100", "--chunked-prefill-size=100")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool=WAITING_POOL) as cluster:
+        requests = body([20] * 2000, 5), body([21] * 100, 5)
+        await make_suspects(cluster, requests)
+        ahead, behind = (asyncio.create_task(watch(cluster.url, request)) for request in requests)
+        await asyncio.sleep(3)
+        assert not behind.done()
+        ahead.cancel()
+        assert (await asyncio.wait_for(behind, 5)).error is None
+
+
+async def test_crash_that_gets_two_suspects_refused_counts_against_no_other_request(tmp_path):
+    """The second suspect stops waiting for the first, so both are in the crash."""
+    sim = ("--sim-prefill-rate=50", "--sim-keep-no-prefix", "--chunked-prefill-size=20")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool=WAITING_POOL) as cluster:
+        requests = [body([20] * 2500, 5), body([21] * 2500, 5)]
+        await make_suspects(cluster, requests)
+        outcomes = await send_in_order(cluster.url, requests)
+        await asyncio.sleep(34)
+        newcomer = asyncio.create_task(watch(cluster.url, body([30] * 100, 5)))
+        await asyncio.sleep(0.3)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert await outcomes == ["unavailable"] * 2
+        assert (await newcomer).error is None
+
+
+async def test_crash_does_not_end_a_stream_that_left_long_before(tmp_path):
+    (port,) = free_ports(1)
+    async with running(tmp_path, tp=1, sim=SLOW_PREFILL, own={"a": ("--sim-admin-port", str(port))}) as cluster:
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, body([20] * 600, 600), seen, group="a"))
+        await asyncio.sleep(0.5)
+        await post(f"http://127.0.0.1:{port}", "/fault", {"kind": "wire", "do": "cut"})
+        await until(lambda: len(seen.ids) > 300, 30, "it decodes")
+        assert (await cluster.stream(seen.stream)).group == "b"
+        assert (await watch(cluster.url, BAD_REQUEST, group="a")).error
+        assert (await stream).error is None
+
+
+async def test_running_copy_of_a_refused_request_is_not_moved(tmp_path):
+    sim = (*SIM, "--sim-poison-after=100")
+    async with running(tmp_path, tuple("abcd"), tp=1, sim=sim, **FAST_RESTART) as cluster:
+        request = body([5, POISON, 6], 1000)
+        for _ in range(2):
+            await watch(cluster.url, request)
+            await cluster.healthy(*"abcd")
+        fourth_crash = asyncio.create_task(watch(cluster.url, request))
+        await asyncio.sleep(2.5)
+        await asyncio.gather(fourth_crash, watch(cluster.url, request))
+        assert len(await cluster.faults()) == 5
