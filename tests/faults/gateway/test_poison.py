@@ -163,6 +163,7 @@ async def test_only_replica_outlasts_three_poison_requests(tmp_path):
                 await cluster.healthy("a")
                 assert len(await cluster.faults()) == 2 * number + crashes
         assert (await watch(cluster.url, body(tokens=4))).error is None
+        assert (await cluster.get(cluster.admin + "/v1/status"))["counters"]["poison"] == 3
         await wait_for_finding(cluster, "poison", may_be_over=True)
         await wait_until_clean(cluster)
 
@@ -443,6 +444,7 @@ async def test_request_that_hangs_engines_is_refused_the_second_time(tmp_path):
             await wait_for_crashes(cluster, hangs)
             await cluster.healthy("a")
         assert "is refused until" in (await watch(cluster.url, request)).error["message"]
+        assert (await cluster.get(cluster.admin + "/v1/status"))["counters"]["poison"] == 2
 
 
 @pytest.mark.simulated

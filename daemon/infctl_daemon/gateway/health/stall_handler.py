@@ -75,7 +75,6 @@ class StallHandler:
             if action is Action.FAIL:
                 self._suspects.add_crash(stream, launch, stream.placement.group, is_starting=True)
                 self._suspects.judge(launch, [stream], why)  # or copies would hang one engine after another
-                self._context.counters["poison"] += 1
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(
                     ev.Condemned(f"its worker made no progress on it within the hang deadline of {hang_seconds:g} s")

@@ -22,7 +22,6 @@ NOTICE_WAIT = 1.0  # seconds that a possible cause of a crash waits for the faul
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection,
 STALL_NOTICE_WINDOW = 30.0  # or a stall: SGLang dies 4 s after a segfault, and later if it dumps core
 PEER_REPORT_WAIT = 0.5  # seconds that a likely cause waits for other gateways' reports of the same crash
-REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 
 
 class _Loss(NamedTuple):
@@ -78,17 +77,15 @@ class Failover:
 
     def _judge_crash(self, notice: FaultNotice, likely_causes: dict[Stream, _Loss]) -> None:
         self.load_limits.on_crash(notice, self.crash_loads[notice.launch])  # the load may explain it
-        asyncio.get_running_loop().call_later(REPORT_SECONDS, self.crash_loads.pop, notice.launch, None)
+        asyncio.get_running_loop().call_later(NOTICE_WINDOW, self.crash_loads.pop, notice.launch, None)  # peers have it
         why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
-        errors = self.suspects.judge(notice.launch, list(likely_causes), why)
-        for stream, error in errors.items():
-            if likely_causes[stream].has_source:
+        self.suspects.judge(notice.launch, list(likely_causes), why)
+        for stream, loss in likely_causes.items():
+            if (error := self.suspects.likely_causes.get(stream)) and loss.has_source:
                 stream.drop_preparation()
-            else:
+            elif error:
                 stream.feed(error)
-        if poisonous := sum(error.is_proven for error in errors.values()):
-            self.context.counters["poison"] += poisonous
-        self._fail_over(notice, [stream for stream in likely_causes if stream not in errors])
+        self._fail_over(notice, [stream for stream in likely_causes if stream not in self.suspects.likely_causes])
 
     def _fail_over(self, notice: FaultNotice, streams: list[Stream]) -> None:
         for stream in sort_by_urgency(streams):

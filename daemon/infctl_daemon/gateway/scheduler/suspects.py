@@ -23,12 +23,13 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
+from infctl_daemon.gateway.scheduler.verdict_store import TTL_SECONDS, VerdictStore
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
 MAX_RECORDS = 4096  # the streams of several full decode nodes
+MAX_SUSPECTS = 8  # if more were starting in its previous crash, their number is a likelier cause than one request
 RENEW_SECONDS = 300.0  # at most one write in this time, however often a refused request comes
 MAX_WAIT = 30.0  # seconds behind other suspects: a dozen long prefills, and less than clients' timeouts
 MAX_DELAY_SECONDS = 7.5  # three such prefills: few crashes have over four suspects, and their clients may have left
@@ -53,6 +54,7 @@ class Suspects(StreamObserver):
     _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _behind_since: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _last_sent: WeakValueDictionary[str, Stream] = field(default_factory=WeakValueDictionary)  # by model
+    _suspects_of: RecentCounts[str] = field(default_factory=lambda: RecentCounts(TTL_SECONDS))  # by launch
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -117,7 +119,7 @@ class Suspects(StreamObserver):
             self._refused.add(stream.job.request.model, self.context.now())
 
     def list_refused(self, launch: str) -> list[PoisonRecord]:
-        """Return the requests that this crash has got refused. If there is just one, it is poison."""
+        """Return the requests that this crash has got refused."""
         records = self.verdicts.records.values()
         return [record for record in records if record.marks >= MARKS_FOR_REFUSAL and launch in record.launches[-1:]]
 
@@ -129,22 +131,23 @@ class Suspects(StreamObserver):
             if record.launches and record.launches[-1] in launches and record not in culprits:
                 self.verdicts.delete(record.digest)
 
-    def judge(self, launch: str, streams: Sequence[Stream], why: str) -> dict[Stream, ev.Condemned]:
-        """Return the errors of these likely causes, and clear the rest. Other gateways' must be stored by now."""
+    def judge(self, launch: str, streams: Sequence[Stream], why: str) -> None:
+        """Give these likely causes their errors, or clear them. Other gateways' suspects must be stored by now."""
         refused = self.list_refused(launch)
         self.excuse({crashed for record in refused for crashed in record.launches}, refused)
-        if len(refused) == 1 and refused[0] in map(self._find_record, streams):
+        suspects = sum(record.marks > 0 and launch in record.launches for record in self.verdicts.records.values())
+        self._suspects_of.add(launch, self.context.now(), suspects)
+        stands_out = len(refused) == 1 and refused[0] in map(self._find_record, streams)
+        if stands_out and self._suspects_of.totals(self.context.now())[refused[0].launches[-2:][0]] <= MAX_SUSPECTS:
             self._put(structs.replace(refused[0], is_refused=True))
             log.error("stream.poison", stream=refused[0].stream, why=why)
-        errors = {}
         for stream in streams:
             if refusal := self._refuse(self._find_record(stream), f"{why}; "):
-                errors[stream] = self.likely_causes[stream] = refusal
+                self.likely_causes[stream] = refusal
             elif launch in self.crashes.get(stream, ()):
-                errors[stream] = self.likely_causes[stream] = ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
+                self.likely_causes[stream] = ev.Condemned(f"{why}; {NOT_REPLAYED}", is_proven=False)
             else:
                 self.likely_causes.pop(stream, None)
-        return errors
 
     def check(self, stream: Stream) -> ev.Condemned | ev.LaunchAwaited | None:
         """Return what keeps a stream from its next attempt. A new copy of a request takes over its crashes here."""

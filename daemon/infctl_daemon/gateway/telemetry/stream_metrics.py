@@ -126,6 +126,8 @@ class StreamMetrics(StreamObserver):
         else:
             outcome = str(state.phase).lower()
         self._metrics.count(of.ENDED, outcome)
+        if outcome == ErrorType.POISON and (state.launch or stream.placement.launch):  # a refused copy harmed no engine
+            self._context.counters["poison"] += 1
         if (move := self._moves.pop(stream.id, None)) is not None:
             kind, fault = self._classify_fault(move)
             if state.phase is Phase.FAILED and state.owned:

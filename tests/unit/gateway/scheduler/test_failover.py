@@ -226,6 +226,22 @@ async def test_one_of_two_refused_suspects_is_poison_after_a_third_crash() -> No
     assert gateway.marks == {"0": 3}, "the other one is cleared"
 
 
+async def test_one_of_a_burst_is_poison_only_after_a_third_crash() -> None:
+    gateway = Gateway()
+    await gateway.crash("a-0", *(gateway.new_request(str(number)) for number in range(20)))
+    assert not (await gateway.crash("b-0", gateway.send_again("0")))["0"].is_proven
+    gateway.suspects.verdicts._clock_offsets["0"] += 1000 * DOUBTFUL_REFUSAL_SECONDS + 1
+    assert (await gateway.crash("b-1", gateway.send_again("0")))["0"].is_proven
+
+
+async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison() -> None:
+    """The second crash comes while the gateway still waits for its peers' reports of the first."""
+    gateway = Gateway()
+    burst = [gateway.new_request(str(number)) for number in range(20)]
+    await asyncio.gather(gateway.crash("a-0", *burst), gateway.crash("b-0", gateway.new_request("0 again")))
+    assert not dict(gateway.events)["0 again"].is_proven
+
+
 async def test_verdict_of_release_0_4_0_holds() -> None:
     gateway = Gateway()
     record = PoisonRecord(digest="s", model="m", is_refused=True, marks=5, prompt_tokens=3, launches=("a-0",))
