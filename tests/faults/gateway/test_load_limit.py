@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from infctl.store.records.poison import LoadLimitRecord
-from tests.support.clients.stream_client import body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.one_replica import one_group
 from tests.support.doctor import wait_for_finding, wait_until_clean
@@ -162,3 +162,28 @@ async def test_load_of_the_only_replica_does_not_count_towards_a_raise(tmp_path)
         assert not (await read_limit(cluster)).is_probing
         await asyncio.sleep(20)
         assert (await read_limit(cluster)).is_probing
+
+
+@pytest.mark.simulated
+async def test_limit_holds_for_bursts_at_two_idle_gateways(tmp_path):
+    async with running(tmp_path, ("a",), tp=1, sim=SIM, pool={"launchWaitSeconds": 200}) as cluster:
+        urls = cluster.url, (await cluster.spawn_gateway("gw2", "gw2"))[0]
+        for turn in range(4):
+            await cluster.healthy("a")
+            await asyncio.sleep(6)  # each gateway has reported that it is idle
+            requests = [body([20 + number, 20 + turn], 20) for number in range(20)]
+            answers = await asyncio.gather(*map(watch, itertools.cycle(urls), requests))
+        assert [seen.error for seen in answers] == [None] * 20
+        assert len(await cluster.faults()) == 3
+
+
+@pytest.mark.simulated
+async def test_gateway_without_traffic_takes_no_share_of_a_limit(tmp_path):
+    async with running(tmp_path, ("a",), tp=1, sim=SIM, pool={"launchWaitSeconds": 200}) as cluster:
+        await cluster.spawn_gateway("gw2", "gw2")
+        await send_bursts(cluster, "a")
+        streams = [Seen() for _ in range((await read_limit(cluster)).limit)]
+        answers = asyncio.gather(*(watch(cluster.url, body(tokens=100), seen) for seen in streams))
+        await until(lambda: all(seen.ids for seen in streams), 30, "all have started")
+        assert not any(seen.done for seen in streams)
+        await answers

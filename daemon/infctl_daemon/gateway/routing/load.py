@@ -22,6 +22,7 @@ class ClusterLoad:
         self.find_crash_limit: Callable[[Endpoint], int | None] = lambda _: None  # where crashes have followed load
         self.soon: dict[str, int] = {}
         self.peer_load = ALONE
+        self._most_busy_peers = 0  # that had requests at the same time
         self._own: dict[str, int] = {}
         self._own_at_report: dict[str, int] = {}
         self._capacity: Mapping[str, int] = {}
@@ -36,11 +37,11 @@ class ClusterLoad:
         self._recompute(launch)
 
     def is_at_crash_limit(self, endpoint: Endpoint, own_load: int) -> bool:
-        """Reports are too old to keep a hard limit, so each gateway that has streams also keeps to its share."""
+        """Reports are too old to keep a hard limit, so the gateways that have had traffic also keep to their shares."""
         if (crash_limit := self.find_crash_limit(endpoint)) is None:
             return False
         peers = self.peer_load
-        gateways = min(peers.gateways, 1 + len(peers.demands.get(endpoint.model, ())))
+        gateways = min(peers.gateways, 1 + self._most_busy_peers)
         of_peers = peers.load.get(endpoint.launch, 0)
         return own_load >= min(share(crash_limit, gateways), crash_limit - of_peers)
 
@@ -58,6 +59,7 @@ class ClusterLoad:
         """Apply the peers' load; `capacity` covers each known launch."""
         previous_peer_load = self.peer_load.load
         self.peer_load = peer_load
+        self._most_busy_peers = max(self._most_busy_peers, peer_load.busy)
         self._capacity = capacity
         self._own_at_report = dict(self._own)
         for launch in {*previous_peer_load, *peer_load.load, *self._own}:
