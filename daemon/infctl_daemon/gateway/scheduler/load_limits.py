@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from infctl.domain.causes import Cause
 from infctl.domain.model import Endpoint
+from infctl.domain.request.poison import MARKS_FOR_REFUSAL
 from infctl.domain.routing import load_limit
 from infctl.domain.routing.load_limit import END_FACTOR, EVIDENCE_SECONDS, RAISE_SECONDS, Crash, raise_limit
 from infctl.store.records.cluster import FaultNotice, GroupSpec
@@ -60,7 +61,10 @@ class LoadLimits:
         current = self.verdicts.get(name)
         groups = sum(_name_limit(other) == name for other in self.launches.groups.values())
         evidence = load_limit.find_evidence(crashes, sustained, groups, current.limit if current else 0)
-        self.suspects.excuse([crash.launch for crash in evidence if crash.load > sustained])
+        refused = self.suspects.list_refused(notice.launch)
+        if len(refused) != 1 or refused[0].marks == MARKS_FOR_REFUSAL:  # or it is back after a refusal
+            safe_load = max(sustained, current.limit if current else 0)
+            self.suspects.excuse([crash.launch for crash in evidence if crash.load > safe_load])
         if not evidence or len(self.suspects.list_refused(notice.launch)) == 1:
             return  # It counts if crashes go on without that request, which may have been just one too many.
         lightest = min(evidence, key=lambda crash: crash.load)

@@ -1,0 +1,50 @@
+"""A poison request gains nothing from the load around it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
+from tests.faults.gateway.test_load_limit import SAFE_LOAD, read_limit, send_bursts
+from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, send_with_retries
+from tests.faults.gateway.test_suspects import SLOW_PREFILL, WAITING_POOL
+from tests.support.clients.stream_client import body, watch
+from tests.support.clusters.cluster import running
+
+pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(1500)]
+
+
+async def send_beside(cluster, request, streams):
+    """Send it once to the group `a`, while so many others decode there. Return its error."""
+    others = asyncio.gather(*(send_with_retries(cluster.url, body([40 + n], 60), "a") for n in range(streams)))
+    await asyncio.sleep(1)
+    error = (await watch(cluster.url, request, group="a")).error
+    assert await others == [None] * streams
+    return error
+
+
+async def test_poison_below_a_load_limit_costs_one_engine(tmp_path):
+    sim = (*SIM, f"--sim-crash-above-running={SAFE_LOAD}", "--sim-load-seconds=10")
+    async with running(tmp_path, tp=1, sim=sim, pool=WAITING_POOL) as cluster:
+        await send_bursts(cluster, "ab")
+        await cluster.healthy("a", "b")
+        assert (await read_limit(cluster)).limit == 10
+        assert "was not sent again" in (await send_beside(cluster, BAD_REQUEST, 8))["message"]
+        assert [fault.group for fault in await cluster.faults()] == ["a"] * 4
+
+
+async def test_load_does_not_excuse_a_request_that_crashes_an_engine_after_its_refusal(tmp_path):
+    """Nine others start in its first crash, so its first refusal is short. Its third crash would start a limit."""
+    async with running(tmp_path, tp=1, sim=(*SLOW_PREFILL, "--sim-load-seconds=10"), pool=WAITING_POOL) as cluster:
+        request = body([5] * 100 + [POISON])
+        burst = [*(body([20 + number] * 100, 5) for number in range(9)), request]
+        await asyncio.gather(*(watch(cluster.url, each, group="a") for each in burst))
+        await cluster.healthy("a", "b")
+        error = await send_beside(cluster, request, 9)
+        assert error["type"] == "unavailable" and "is refused" in error["message"]
+        await asyncio.sleep(DOUBTFUL_REFUSAL_SECONDS + 5)
+        assert (await send_beside(cluster, request, 9))["type"] == "poison"
+        assert {fault.group for fault in await cluster.faults()} == {"a"}
+        assert not await read_limit(cluster)
