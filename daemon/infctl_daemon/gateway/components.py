@@ -345,7 +345,7 @@ class Components:
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
-        registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
+        registry.observers += [self.requests, self.token_log, self.detector, self._failover, self.prefill_queue]
         registry.observers += [self._suspects, self.dispatcher, self._probes, conversations, moves, self._queue_watch]
 
     def _build_crash_handling(self) -> None:

@@ -1,13 +1,15 @@
-"""Innocent requests that share a crash with a poison one are served, whatever happens while they wait."""
+"""Poison is found, and innocent requests that share its crash are served, whatever happens while they wait."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 
+import psutil
 import pytest
 
-from tests.faults.gateway.test_poison import BAD_REQUEST, FAST_RESTART, POISON, SIM, send_with_retries
+from tests.faults.gateway.test_poison import BAD_REQUEST, FAST_RESTART, POISON, SIM, send_with_retries, wait_for_crashes
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.one_replica import post
@@ -121,3 +123,43 @@ async def test_running_copy_of_a_refused_request_is_not_moved(tmp_path):
         await asyncio.sleep(2.5)
         await asyncio.gather(fourth_crash, watch(cluster.url, request))
         assert len(await cluster.faults()) == 5
+
+
+async def test_second_poison_of_a_crash_spares_the_last_group_after_the_first_is_refused(tmp_path):
+    async with running(tmp_path, tp=1, sim=(*SIM, "--sim-load-seconds=10"), pool=WAITING_POOL) as cluster:
+        clients = (send_with_retries(cluster.url, body([5, POISON, last]), "a") for last in (6, 7))
+        assert await asyncio.gather(*clients) == ["poison"] * 2
+        assert [fault.group for fault in await cluster.faults()] == ["a"] * 3
+
+
+async def test_request_is_blamed_although_its_client_leaves_while_the_engine_dies(tmp_path):
+    """SGLang prints stacks for seconds after a segfault."""
+    async with running(tmp_path, ("a",), tp=1, sim=SLOW_PREFILL, pool=WAITING_POOL) as cluster:
+        request = body([20] * 300, 5)
+        for crashes in (1, 2):
+            rank = await cluster.rank("a", 0)
+            client = asyncio.create_task(watch(cluster.url, request))
+            await asyncio.sleep(0.2)
+            rank.suspend()
+            await asyncio.sleep(3)
+            client.cancel()
+            await asyncio.sleep(3)
+            rank.send_signal(signal.SIGSEGV)
+            with contextlib.suppress(psutil.NoSuchProcess):
+                rank.resume()
+            await wait_for_crashes(cluster, crashes)
+            await cluster.healthy("a")
+        assert (await watch(cluster.url, request)).error["type"] == "poison"
+
+
+async def test_four_requests_in_a_hang_are_not_taken_for_a_burst(tmp_path):
+    sim = ("--sim-prefill-rate=20", "--chunked-prefill-size=-1")
+    health = {"hangSeconds": 14, "warmup": False}
+    async with running(tmp_path, ("a",), tp=1, sim=sim, health=health, **FAST_RESTART) as cluster:
+        requests = [body([5 + number] * 2000) for number in range(4)]
+        for hangs, sent in enumerate((requests, requests[:1]), start=1):
+            await asyncio.gather(*(watch(cluster.url, request) for request in sent))
+            await wait_for_crashes(cluster, hangs)
+            await cluster.healthy("a")
+        error = (await watch(cluster.url, requests[0])).error
+        assert error["type"] == "poison" and "is refused" in error["message"]

@@ -9,13 +9,14 @@ from weakref import WeakKeyDictionary
 
 from infctl.domain.causes import is_unexplained
 from infctl.domain.request import events as ev
-from infctl.domain.request.machine import is_movable
+from infctl.domain.request.machine import Phase, is_movable
 from infctl.domain.request.poison import has_just_started
 from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue, sort_by_urgency
 from infctl_daemon.gateway.scheduler.suspects import Suspects
+from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
 NOTICE_WAIT = 1.0  # seconds that a possible cause of a crash waits for the fault notice
@@ -33,7 +34,7 @@ class _Loss(NamedTuple):
 
 
 @dataclass(eq=False)
-class Failover:
+class Failover(StreamObserver):
     """A crash counts once against each of its streams, whether the broken connection or the notice comes first."""
 
     context: GatewayContext
@@ -49,6 +50,13 @@ class Failover:
         loss = _Loss(self.context.now() + seconds, has_source or has_just_started(generated), has_source)
         self._losses.setdefault(stream, {})[launch] = loss
         return loss
+
+    def state_changed(self, stream: Stream) -> None:
+        """A starting request stays a possible cause if its client leaves while the engine may be dying."""
+        is_abandoned = stream.state.phase is Phase.CANCELLING and has_just_started(len(stream.tokens))
+        if is_abandoned and self.suspects.table.may_be_busy(stream.placement.launch):
+            self.note_loss(stream, stream.placement.launch, STALL_NOTICE_WINDOW)
+            asyncio.get_running_loop().call_later(STALL_NOTICE_WINDOW, self._losses.pop, stream, None)  # keeps it alive
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection. A stream that could be blamed, or would end, waits for the notice."""

@@ -54,7 +54,7 @@ class Suspects(StreamObserver):
     _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _behind_since: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _last_sent: WeakValueDictionary[str, Stream] = field(default_factory=WeakValueDictionary)  # by model
-    _suspects_of: RecentCounts[str] = field(default_factory=lambda: RecentCounts(TTL_SECONDS))  # by launch
+    _bursts: RecentCounts[str] = field(default_factory=lambda: RecentCounts(TTL_SECONDS))  # by launch
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -123,22 +123,25 @@ class Suspects(StreamObserver):
         records = self.verdicts.records.values()
         return [record for record in records if record.marks >= MARKS_FOR_REFUSAL and launch in record.launches[-1:]]
 
-    def excuse(self, launches: Collection[str], culprits: Collection[PoisonRecord] = ()) -> None:
-        """Forget crashes that the load explains, or the `culprits`."""
+    def excuse(self, launches: Collection[str], kept: Collection[PoisonRecord] = ()) -> None:
+        """Forget crashes that the load or a refused request explains, except in the `kept` records."""
         for stream, crashes in list(self.crashes.items()):
             self.crashes[stream] = tuple(launch for launch in crashes if launch not in launches)
         for record in list(self.verdicts.records.values()):
-            if record.launches and record.launches[-1] in launches and record not in culprits:
+            if record.launches and record.launches[-1] in launches and record not in kept:
                 self.verdicts.delete(record.digest)
 
     def judge(self, launch: str, streams: Sequence[Stream], why: str) -> None:
         """Give these likely causes their errors, or clear them. Other gateways' suspects must be stored by now."""
         refused = self.list_refused(launch)
-        self.excuse({crashed for record in refused for crashed in record.launches}, refused)
-        suspects = sum(record.marks > 0 and launch in record.launches for record in self.verdicts.records.values())
-        self._suspects_of.add(launch, self.context.now(), suspects)
+        suspects = [record for record in self.verdicts.records.values() if record.marks]
+        # Bad requests often come together, so those that started in an earlier crash must still pass their prefills.
+        untried = [record for record in suspects if record.marks == 1 and launch not in record.launches]
+        self.excuse({crashed for record in refused for crashed in record.launches}, refused + untried)
+        if sum(launch in record.launches for record in suspects) > MAX_SUSPECTS:
+            self._bursts.add(launch, self.context.now())
         stands_out = len(refused) == 1 and refused[0] in map(self._find_record, streams)
-        if stands_out and self._suspects_of.totals(self.context.now())[refused[0].launches[-2:][0]] <= MAX_SUSPECTS:
+        if stands_out and refused[0].launches[-2:][0] not in self._bursts.totals(self.context.now()):
             self._put(structs.replace(refused[0], is_refused=True))
             log.error("stream.poison", stream=refused[0].stream, why=why)
         for stream in streams:

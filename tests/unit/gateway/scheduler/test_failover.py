@@ -177,16 +177,16 @@ async def test_crash_before_the_response_is_blamed(kind) -> None:
     assert (first.is_proven, second.is_proven) == (False, True)
 
 
-async def test_a_refusal_clears_the_others_of_its_crashes() -> None:
+async def test_a_refusal_clears_the_others_of_its_last_crash() -> None:
     gateway = Gateway()
     guilty, earlier, later = map(gateway.new_request, ("guilty", "earlier", "later"))
     await gateway.crash("a-0", guilty, earlier)
     guilty, earlier = map(gateway.send_again, ("guilty", "earlier"))
     assert gateway.suspects.find_barred_launches(earlier) == ["a-1"]
     assert (await gateway.crash("b-0", guilty, later))["guilty"].is_proven
-    for innocent in (earlier, later):
-        assert gateway.suspects.check(innocent) is None
-        assert not gateway.suspects.find_barred_launches(innocent)
+    assert gateway.suspects.check(earlier) is gateway.suspects.check(later) is None
+    assert not gateway.suspects.find_barred_launches(later)
+    assert gateway.suspects.find_barred_launches(earlier) == ["a-1"], "it may be poison too"
 
 
 async def test_copies_in_one_crash_get_one_mark() -> None:
