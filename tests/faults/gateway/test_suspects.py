@@ -163,3 +163,18 @@ async def test_four_requests_in_a_hang_are_not_taken_for_a_burst(tmp_path):
             await cluster.healthy("a")
         error = (await watch(cluster.url, requests[0])).error
         assert error["type"] == "poison" and "is refused" in error["message"]
+
+
+async def test_refused_suspect_does_not_excuse_a_stream_that_decoded_in_both_its_crashes(tmp_path):
+    """That stream may be the poison one, and its replay would cost a third engine."""
+    async with running(tmp_path, ("a",), tp=1, sim=SLOW_PREFILL, pool=WAITING_POOL) as cluster:
+        seen = Seen()
+        decoding = asyncio.create_task(watch(cluster.url, body(tokens=1000), seen))
+        for tokens in (20, 100):
+            await until(lambda tokens=tokens: len(seen.ids) >= tokens, 60, "it decodes")
+            starting = asyncio.create_task(watch(cluster.url, body([20] * 600, 5)))
+            await asyncio.sleep(0.3)
+            (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+            await starting
+        assert "is refused" in starting.result().error["message"]
+        assert (await decoding).error["retryable"]

@@ -126,7 +126,8 @@ class Suspects(StreamObserver):
     def excuse(self, launches: Collection[str], kept: Collection[PoisonRecord] = ()) -> None:
         """Forget crashes that the load or a refused request explains, except in the `kept` records."""
         for stream, crashes in list(self.crashes.items()):
-            self.crashes[stream] = tuple(launch for launch in crashes if launch not in launches)
+            if self._find_record(stream) not in kept:
+                self.crashes[stream] = tuple(launch for launch in crashes if launch not in launches)
         for record in list(self.verdicts.records.values()):
             if record.launches and record.launches[-1] in launches and record not in kept:
                 self.verdicts.delete(record.digest)
@@ -134,11 +135,11 @@ class Suspects(StreamObserver):
     def judge(self, launch: str, streams: Sequence[Stream], why: str) -> None:
         """Give these likely causes their errors, or clear them. Other gateways' suspects must be stored by now."""
         refused = self.list_refused(launch)
-        suspects = [record for record in self.verdicts.records.values() if record.marks]
-        # Bad requests often come together, so those that started in an earlier crash must still pass their prefills.
-        untried = [record for record in suspects if record.marks == 1 and launch not in record.launches]
-        self.excuse({crashed for record in refused for crashed in record.launches}, refused + untried)
-        if sum(launch in record.launches for record in suspects) > MAX_SUSPECTS:
+        explained = {crashed for record in refused for crashed in record.launches}
+        records = list(self.verdicts.records.values())
+        doubtful = [record for record in records if _may_be_poison_too(record, launch, explained)]
+        self.excuse(explained, refused + doubtful)
+        if sum(record.marks > 0 and launch in record.launches for record in records) > MAX_SUSPECTS:
             self._bursts.add(launch, self.context.now())
         stands_out = len(refused) == 1 and refused[0] in map(self._find_record, streams)
         if stands_out and refused[0].launches[-2:][0] not in self._bursts.totals(self.context.now()):
@@ -227,3 +228,10 @@ class Suspects(StreamObserver):
     def stats(self) -> dict[str, object]:
         suspects = [stream for stream in self.crashes if self._find_suspect(stream) and not stream.ended.is_set()]
         return {"suspects": len(suspects), "trials": {each.placement.launch: 1 for each in suspects if each.attempt}}
+
+
+def _may_be_poison_too(record: PoisonRecord, launch: str, explained: set[str]) -> bool:
+    """Check whether a request still counts after the crash of `launch` has got another one refused."""
+    if launch in record.launches:
+        return len(explained.intersection(record.launches)) > 1  # it was in the earlier crash as well
+    return record.marks == 1  # it has yet to pass its prefill, and bad requests often come together
