@@ -165,16 +165,21 @@ async def test_four_requests_in_a_hang_are_not_taken_for_a_burst(tmp_path):
         assert error["type"] == "poison" and "is refused" in error["message"]
 
 
-async def test_refused_suspect_does_not_excuse_a_stream_that_decoded_in_both_its_crashes(tmp_path):
-    """That stream may be the poison one, and its replay would cost a third engine."""
+@pytest.mark.parametrize("others", [0, 1])
+async def test_refusal_excuses_a_stream_of_both_crashes_if_nothing_else_was_starting(tmp_path, others):
+    """Otherwise the stream may be the poison one, and its replay would cost a third engine."""
     async with running(tmp_path, ("a",), tp=1, sim=SLOW_PREFILL, pool=WAITING_POOL) as cluster:
         seen = Seen()
         decoding = asyncio.create_task(watch(cluster.url, body(tokens=1000), seen))
-        for tokens in (20, 100):
+        for tokens, count in ((20, 1 + others), (100, 1)):
             await until(lambda tokens=tokens: len(seen.ids) >= tokens, 60, "it decodes")
-            starting = asyncio.create_task(watch(cluster.url, body([20] * 600, 5)))
+            starting = asyncio.gather(*(watch(cluster.url, body([20 + index] * 600, 5)) for index in range(count)))
             await asyncio.sleep(0.3)
             (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
             await starting
-        assert "is refused" in starting.result().error["message"]
-        assert (await decoding).error["retryable"]
+        assert "is refused" in starting.result()[0].error["message"]
+        await decoding
+        if others:
+            assert seen.error["retryable"]
+        else:
+            assert (seen.error, len(seen.ids)) == (None, 1000)

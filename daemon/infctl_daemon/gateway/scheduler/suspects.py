@@ -54,7 +54,7 @@ class Suspects(StreamObserver):
     _starts_at: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _behind_since: WeakKeyDictionary[Stream, float] = field(default_factory=WeakKeyDictionary)
     _last_sent: WeakValueDictionary[str, Stream] = field(default_factory=WeakValueDictionary)  # by model
-    _bursts: RecentCounts[str] = field(default_factory=lambda: RecentCounts(TTL_SECONDS))  # by launch
+    _starting: RecentCounts[str] = field(default_factory=lambda: RecentCounts(TTL_SECONDS))  # by crashed launch
     _refused: RecentCounts[str] = field(default_factory=lambda: RecentCounts(WATCH_FOR))  # by model
     _finished: dict[str, int] = field(default_factory=dict)  # by model, while it has such refusals
 
@@ -137,12 +137,13 @@ class Suspects(StreamObserver):
         refused = self.list_refused(launch)
         explained = {crashed for record in refused for crashed in record.launches}
         records = list(self.verdicts.records.values())
-        doubtful = [record for record in records if _may_be_poison_too(record, launch, explained)]
+        now = self.context.now()
+        starting = sum(record.marks > 0 and launch in record.launches for record in records)
+        self._starting.add(launch, now, starting - self._starting.totals(now)[launch])  # a hang is judged per stream
+        starting_before = self._starting.totals(now)[refused[0].launches[-2:][0]] if refused else 0
+        doubtful = [record for record in records if _may_be_poison_too(record, launch, explained, starting_before)]
         self.excuse(explained, refused + doubtful)
-        if sum(record.marks > 0 and launch in record.launches for record in records) > MAX_SUSPECTS:
-            self._bursts.add(launch, self.context.now())
-        stands_out = len(refused) == 1 and refused[0] in map(self._find_record, streams)
-        if stands_out and refused[0].launches[-2:][0] not in self._bursts.totals(self.context.now()):
+        if len(refused) == 1 and refused[0] in map(self._find_record, streams) and starting_before <= MAX_SUSPECTS:
             self._put(structs.replace(refused[0], is_refused=True))
             log.error("stream.poison", stream=refused[0].stream, why=why)
         for stream in streams:
@@ -230,8 +231,8 @@ class Suspects(StreamObserver):
         return {"suspects": len(suspects), "trials": {each.placement.launch: 1 for each in suspects if each.attempt}}
 
 
-def _may_be_poison_too(record: PoisonRecord, launch: str, explained: set[str]) -> bool:
+def _may_be_poison_too(record: PoisonRecord, launch: str, explained: set[str], starting_before: int) -> bool:
     """Check whether a request still counts after the crash of `launch` has got another one refused."""
-    if launch in record.launches:
-        return len(explained.intersection(record.launches)) > 1  # it was in the earlier crash as well
+    if launch in record.launches:  # one of several may be starting again by chance, so this one's two crashes stay
+        return starting_before > 1 and len(explained.intersection(record.launches)) > 1
     return record.marks == 1  # it has yet to pass its prefill, and bad requests often come together
