@@ -1,4 +1,4 @@
-# Every target installs what it needs. A fresh clone, python3 (3.11 or newer) and pip are enough.
+# Every target installs what it needs. A fresh clone, python3 (3.15 or newer) and pip are enough.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -34,7 +34,7 @@ help: ## Show this list
 venv: $(STAMP) ## Create .venv with all dependencies, including etcd
 
 $(STAMP): pyproject.toml .ci/constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "python 3.11 or newer is needed: make PYTHON=python3.12 ..." >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { echo "python 3.15 or newer is needed: make PYTHON=python3.15 ..." >&2; exit 1; }
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@echo "installing into $(VENV) (about a minute the first time)" >&2
 	@$(BIN)/python -m pip install --quiet --constraint .ci/constraints.txt --editable '.[dev]'
@@ -44,7 +44,7 @@ $(STAMP): pyproject.toml .ci/constraints.txt
 
 .PHONY: pins
 pins: ## Pin the development dependencies again, after `make venv` (ARGS=--upgrade: to their newest versions)
-	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --extra dev --no-annotate \
+	$(BIN)/uv pip compile --quiet --universal --extra dev --no-annotate \
 		--custom-compile-command 'make pins' --output-file .ci/constraints.txt $(ARGS) pyproject.toml
 
 .PHONY: demo

@@ -3,10 +3,14 @@
 # CI this fails instead.
 set -euo pipefail
 
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
 target="${XDG_CACHE_HOME:-$HOME/.cache}/infctl/mooncake"
 if [ ! -d "$target" ]; then
   rm -rf "$target.new"
-  "${INFCTL_SGLANG_PYTHON:-python3}" -m pip install --quiet --no-deps --target "$target.new" \
+  # The wheel must fit SGLang's Python, which is older than ours.
+  version="$("${PYTHON:-python3}" -c 'from infctl.client.local.toolchain import check_toolchain
+print(check_toolchain(print, for_cpu=True, for_services=False).version)')"
+  "${PYTHON:-python3}" -m pip install --quiet --no-deps --python-version "$version" --target "$target.new" \
     mooncake-transfer-engine-non-cuda==0.3.13.post1
   mv "$target.new" "$target"
 fi

@@ -6,7 +6,7 @@
 set -euo pipefail
 
 peers="${XDG_CACHE_HOME:-$HOME/.cache}/infctl/peers"
-python="${INFCTL_SGLANG_PYTHON:-python3}"
+python="${PYTHON:-python3}"
 
 mkdir -p "$peers"
 exec 9>"$peers/lock"

@@ -10,10 +10,9 @@ sglang_version="${SGLANG:-1.0.1}"
 venv="${INFCTL_SGLANG_ENV:-$cache/sglang-$sglang_version}"
 model="$cache/models/tiny-llama"
 model_script="$here/../tests/support/engines/tiny_model.py"
-python="${INFCTL_SGLANG_PYTHON:-python3}"
 
 [[ -e "$venv/.infctl-recipe" ]] || echo "installing SGLang (minutes, 7 GB); see $venv.log" >&2
-PYTHONPATH="$here/.." "$python" -m infctl.client.local.sglang_install "$venv" "$sglang_version"
+PYTHONPATH="$here/.." "${PYTHON:-python3}" -m infctl.client.local.sglang_install "$venv" "$sglang_version"
 
 mkdir -p "$(dirname "$model")"
 exec 9>"$model.lock"

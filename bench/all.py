@@ -6,8 +6,6 @@ It fails only on errors that a slow machine cannot cause, such as an ImportError
 it, and the figures are ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

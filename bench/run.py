@@ -3,8 +3,6 @@
 Figures never affect the exit code. `all` exits with 1 if a benchmark no longer matches the source.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -6,8 +6,6 @@ It runs `chats`, `gateway` with 100 and 1,000 streams, `recovery --only beside` 
 and `make peers` for the comparisons with other routers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.gateway import chats, frames, overhead

@@ -1,7 +1,5 @@
 """Hooks for all tests: order them, start processes from the fork server, attach logs to a failure, free disk space."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

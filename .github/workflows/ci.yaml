@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The scripts in .ci install Debian's packages, and the root tests make namespaces and cgroups.
     container:
-      image: node:20-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size=2g
     strategy:
       fail-fast: false
@@ -29,10 +29,14 @@ jobs:
         suite: ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["ci"]' || '["long", "newest-sglang"]') }}
     timeout-minutes: ${{ matrix.suite == 'long' && 360 || 90 }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the compatibility tests run earlier releases
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: .node-version
+      # SGLang runs on Debian's Python 3.11.
       - run: |
           git config --global --add safe.directory "$PWD"
           apt-get update
@@ -43,5 +47,5 @@ jobs:
         run: make test-long
       - if: matrix.suite == 'newest-sglang'
         run: |
-          version=$(python3 -m pip index versions sglang | sed -n 's/^sglang (\(.*\))$/\1/p')
+          version=$(/usr/bin/python3 -m pip index versions sglang | sed -n 's/^sglang (\(.*\))$/\1/p')
           SGLANG="${version:?}" make conformance-sglang

@@ -3,8 +3,6 @@
 By default: 1,000 nodes with eight GPUs and one group each, 20,000 running streams, ten gateways and 2,000 events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

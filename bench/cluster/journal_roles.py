@@ -6,8 +6,6 @@ Newer servers check every key of a lease on each put of a user other than root. 
 transactions, so plain puts on the fullest lease stand in for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

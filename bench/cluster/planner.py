@@ -8,8 +8,6 @@ enough GPUs are free but no moves help, so the search runs to its end.
 The figures are the median and the longest of five plans. `--quick` uses 40 nodes.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Any

@@ -9,8 +9,6 @@ over a simulated hour. `traffic` counts what all daemons' watches receive, at th
 is the duration of a stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

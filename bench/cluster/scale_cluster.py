@@ -6,8 +6,6 @@ timestamped records: two events per second from each gateway, and one fault noti
 `ready` once the initial state is written, and exits when stdin closes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -5,8 +5,6 @@ gateways and etcd would do it, with five minutes of history. Each stream is writ
 seconds, and nodes and groups every ten minutes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

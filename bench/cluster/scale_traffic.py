@@ -4,8 +4,6 @@ A sample of the nodes runs the daemon's watcher, and their mean counts for every
 `everything` is the same total if each daemon watched all nodes, pools, groups, faults and intents, as 0.1.0 did.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

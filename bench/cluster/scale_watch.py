@@ -5,8 +5,6 @@ watches). It prints one JSON line after the initial read, then one for each line
 previous one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -5,8 +5,6 @@ share of one core: `quiet` while only gateways publish, `busy` while a tenth of 
 `key_ms` is the time from a key press to the updated screen under that load, and `key_cpu_ms` the CPU time in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 Arguments: the command socket's descriptor, the pseudo-terminal's master descriptor, and the process's start time.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -9,8 +9,6 @@ Then it parses the 30,000 tokens of one replay, and of eight at once. One may pa
 The engine refuses their prompts as too long, so the scheduler's prefill is not part of the pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -5,8 +5,6 @@
 Two engines with the same flags take turns at the same requests, of one text and of 32, from up to 16 clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

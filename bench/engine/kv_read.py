@@ -6,8 +6,6 @@ Each round loads SGLang's batch of 128 blocks of 4.5 MB, which is 64 tokens of D
 30,000 tokens a second. The target is 2 GB per CPU second. `with_copy` adds a copy, like that into SGLang's host memory.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import tempfile

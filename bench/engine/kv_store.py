@@ -10,8 +10,6 @@ SGLang's CPU attention computes a cached prefix's rows and discards them, which 
 those rows, unless you pass --padded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

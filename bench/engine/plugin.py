@@ -7,8 +7,6 @@ that the scheduler's share of a step is far larger than in production. Restoring
 with 3,000 tokens of JSON, less that of the same cached prompt sent as a new request. The targets are 2 % and 50 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

@@ -8,8 +8,6 @@ medians.
              whose short and steady start shows the difference more precisely). Download the model before.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -6,8 +6,6 @@ uninterrupted run. The other replica has one short stream of its own.
   --sglang   real SGLang on the CPU with SmolLM2-135M in float32, for twelve minutes (default: the simulated engine)
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -8,8 +8,6 @@ start's time went, and `standby_pss_mib` the waiting standby's memory.
              share, because its times are set here). Download the model before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

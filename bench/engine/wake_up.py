@@ -7,8 +7,6 @@ of such a request on the running engine. All are medians of alternating runs.
   --sglang   real SGLang on the CPU with SmolLM2-135M (default: the simulated engine). Download the model before.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

@@ -8,8 +8,6 @@ ask for one token. An agent's request is the next step of a conversation of 120,
 is idle for as long is subtracted from the CPU time of requests.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ It runs outside the process that reads those streams, so it does not queue behin
 timestamps, which exclude this process's wait for a core.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -5,8 +5,6 @@ Each measurement gets its own process. All streams open together, which is timed
 streams then continue until stdin closes, while `measure` probes TTFT.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

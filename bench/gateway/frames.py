@@ -6,8 +6,6 @@ target is 1.2), and the Messages and Responses APIs with chat. `_parsed` marks o
 frames. The minimum over several rounds is reported, because noise only adds time.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

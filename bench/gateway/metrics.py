@@ -7,8 +7,6 @@ every stream. The ratios compare their medians. `scrape_ms` is the scrape latenc
 small admin requests during a scrape, and `still_ms` the same without one. `--endpoints` adds that many idle groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

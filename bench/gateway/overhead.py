@@ -11,8 +11,6 @@ median counts. Added latency is a router's minus that of `direct` in the same ro
 `--against` adds gateways from other checkouts of this repository, named after their folders.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

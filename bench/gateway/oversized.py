@@ -6,8 +6,6 @@ Each request goes to a fresh gateway that serves one stream of 100 tokens per se
 simulator's `tokenizer.json` with a real model's. The targets are 500 ms, 100 MiB and 250 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

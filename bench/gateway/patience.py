@@ -7,8 +7,6 @@
             least 70 % of what the engine serves to patient clients must reach a client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import resource

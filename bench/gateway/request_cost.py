@@ -9,8 +9,6 @@ the gateway used between two of its frames, which a busy machine disturbs less t
 Use a quiet machine: the gateway's periodic work, such as polling the engine, counts for as long as a request takes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

@@ -4,8 +4,6 @@ Each gateway has its own clients, with the same number of streams. `us_per_token
 streaming.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import statistics

@@ -9,8 +9,6 @@ share     One process, then two workers, in turns: CPU per token, supervisor inc
 overload  Requests that need more CPU than there is, beside the streams: refusals, and engines that got the blame.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

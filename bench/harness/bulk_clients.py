@@ -4,8 +4,6 @@ Each client sends one `/v1/completions` request on its own connection. The proce
 waits until N clients have a token, `look` takes a sample, and `close` exits. The first two print the totals as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ It reads raw chunked HTTP/1.1 to save CPU, and verifies the position and digest 
 every stream has K tokens (see `--at`), and one JSON object at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """A cluster with long timeouts, so that a benchmark that saturates the CPU does not trigger failure detection."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The two Rust routers use the same engine as the gateway. Dynamo works only with 
 worker, whose CPU time is counted too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
@@ -125,7 +123,7 @@ async def _wait_ready(peer: Peer, place: Place) -> None:
                 async with http.post(url, json=body, ssl=tls) as answer:
                     if answer.status == 200:
                         return
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 pass
             await asyncio.sleep(0.3)
     raise TimeoutError

@@ -3,8 +3,6 @@
 Times are milliseconds unless the key names another unit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -4,8 +4,6 @@ Invariant: only the kernel's steal time decides whether a round counts, never a 
 contestants together.
 """
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Judges a measured figure against its limit, with a confidence interval over the rounds."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

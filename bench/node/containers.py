@@ -3,8 +3,6 @@
 `python -m bench.run containers` (needs root and `make podman`)
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -6,8 +6,6 @@ No GPU is needed: NVML is a stub and the kernel log is a packet pipe. The log re
 result includes its target (`asked`) and the load average; missing a target does not fail the run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs etcd and node daemons with fake GPUs and simulated engines, for the GPU benchmarks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess
@@ -12,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
@@ -26,8 +24,6 @@ from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.gpu.gpus import FakeGpus
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -71,7 +67,7 @@ class GpuHost:
         )  # fmt: skip
         await self.store.put(self.keys.group_spec(group), encode(spec))
 
-    async def until(self, probe: Callable[[], T | None], seconds: float, description: str) -> T:
+    async def until[T](self, probe: Callable[[], T | None], seconds: float, description: str) -> T:
         """Return the first result of `probe` that is not None, checking after each watch event."""
         try:
             async with asyncio.timeout(seconds):

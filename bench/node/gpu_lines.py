@@ -1,7 +1,5 @@
 """Measures kernel log throughput: for the parser alone, and from raw records as a daemon reads them."""
 
-from __future__ import annotations
-
 import random
 import re
 import statistics

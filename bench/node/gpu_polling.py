@@ -4,8 +4,6 @@ It reports the NVML child's CPU and memory, and the daemon's CPU with and withou
 real driver's time is not included.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

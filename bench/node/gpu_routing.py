@@ -5,8 +5,6 @@ routing resumes two seconds later. `notice_ms` ends when a watch shows the fault
 lost, the driver requests a reset, or the driver gives no verdict and the Xid catalogue decides after two seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -5,8 +5,6 @@ appear in only one line. KIND is `equal` (one text per finding), `texts` (every 
 names a different process).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -8,8 +8,6 @@ caches are cold. `detect_ms` is the time from the kill until the daemon sends th
 a watch shows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 The files are sparse, so this measures everything but the disk. The number of reads shows what a disk would add.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

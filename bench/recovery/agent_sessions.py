@@ -8,8 +8,6 @@ without its connections' buffers, and `distinct_bytes` counts 4 bytes for each t
 runs fewer or more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ It prints `open` once every stream has `--frames` frames, then reads the time of
 timeout from stdin. When all streams have resumed or closed, or the timeout expires, it prints the results as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

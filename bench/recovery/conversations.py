@@ -13,8 +13,6 @@ are production's. The two routers run at the same time, each with its own engine
 `--plot` draws the steps a second through event b as an SVG.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

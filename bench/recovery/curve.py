@@ -1,7 +1,5 @@
 """Recovery curves: the number of resumed streams and of tokens in prefill, over time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

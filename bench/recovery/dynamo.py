@@ -4,8 +4,6 @@ Dynamo's frontend cannot pin a stream to a worker. So streams are opened while t
 is added afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
@@ -84,7 +82,7 @@ class Dynamo:
                     async with http.get(f"http://127.0.0.1:{self.port}/health") as answer:
                         health = await answer.json(content_type=None)
                     registered = sum(instance.get("endpoint") == "generate" for instance in health.get("instances", ()))
-                except (aiohttp.ClientError, TimeoutError, ValueError):
+                except aiohttp.ClientError, TimeoutError, ValueError:
                     pass
                 if registered == workers:
                     return

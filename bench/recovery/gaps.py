@@ -10,8 +10,6 @@ prefills the others.
 `beside` compares the gap with Dynamo's. In `crowd`, 1,000 streams lose their worker at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

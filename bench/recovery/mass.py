@@ -4,8 +4,6 @@ Two groups survive, each with streams of its own (`bystanders`). The curve is bu
 events, which give each replay's resume time, prefill time and token count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The clients of the `moves` benchmark: streams through the gateways, and control streams straight to an engine."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -15,8 +15,6 @@ The control of a stall is a stream straight to the stalled engine. That of a cra
 the idle target, all at once. Every other control is the same figure in the seconds before the event.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

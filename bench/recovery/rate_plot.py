@@ -1,7 +1,5 @@
 """Draws the agents' steps a second through a crash, as an SVG with one line for each router."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

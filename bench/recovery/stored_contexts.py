@@ -12,8 +12,6 @@ engines have 37 kB of KV a token, and prefill such a context in 2.4 s. The gatew
   slow     it reads 1 GB/s, which is slower than computing
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from dataclasses import asdict

@@ -5,8 +5,6 @@ speed, one with all streams and one idle. Every process of the worker gets the s
 new stream on that worker, which shows how much of the gap is prefill.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -19,8 +19,6 @@ Every contestant gets new engines and the same requests at the same times. Inter
 floods and the long prompts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

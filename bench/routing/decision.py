@@ -1,7 +1,5 @@
 """Measures the CPU time of one routing decision in a gateway: hashing, the lookup in every group, and the choice."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

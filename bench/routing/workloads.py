@@ -1,7 +1,5 @@
 """The workloads of the routing benchmark, and the cached share that one large cache would reach on them."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 Invariant: a data directory is never opened by a lower minor version than the one that wrote it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

@@ -7,8 +7,6 @@ Three local members survive the loss of a process, not of the machine; they are 
 directory itself; three use one subdirectory each, plus `cluster.json`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ apt downloads and verifies the package, from the machine's own sources but with 
 `python -m infctl.adapters.etcd_package [SUITE]` does the same by hand; it needs only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -3,8 +3,6 @@
 Invariant: nothing from an archive is written or run before it has matched the release's SHA256SUMS.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import logging
@@ -104,7 +102,7 @@ def _fetch(url: str, name: str, seconds: float) -> bytes:
                         return "it is too large"
         except httpx.HTTPError as error:
             return str(error) or type(error).__name__
-        except (httpx.InvalidURL, ValueError, ImportError):  # the last is for a SOCKS proxy
+        except httpx.InvalidURL, ValueError, ImportError:  # the last is for a SOCKS proxy
             return "the URL of the mirror or proxy cannot be used"
         return bytes(body)
 

@@ -10,8 +10,6 @@ A NOSPACE alarm (/health returns 503) never restarts it. Files: `etcd.lock`, `et
 (version and ports), `etcd.log` and `data/`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -302,7 +300,7 @@ class EmbeddedEtcd:
     def _read_json(self, path: Path) -> dict[str, Any]:
         try:
             content = json.loads(path.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         return content if isinstance(content, dict) else {}
 
@@ -330,7 +328,7 @@ def start_ticks(pid: int) -> int | None:
     """Return the process's start time in clock ticks since boot; None once all its threads have exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     # The state is the main thread's. Until the other threads have exited too, files and ports stay open.
     thread_count = int(fields[17])
@@ -366,5 +364,5 @@ async def _is_healthy(running: RunningEtcd, timeout: float) -> bool:
                 return status.split()[1:2] == [b"200"]
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False

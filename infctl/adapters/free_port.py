@@ -5,8 +5,6 @@ restart, and above the engines' range (12000 to 29999). To prevent a second choi
 binds, each process reserves its last `MAX_RESERVATIONS` ports with abstract Unix sockets.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import random

@@ -4,8 +4,6 @@ Invariants: only the daemons' own YAML files are copied, without their comments;
 remove those from the rest; fields of a log line that can quote a request are dropped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -50,7 +48,7 @@ def read_host_files() -> HostFiles:
             document = yaml.safe_load(path.read_bytes())
         except OSError as error:
             files.missing.append(f"{path}: {error.strerror}")
-        except (yaml.YAMLError, ValueError):  # the message would quote the file
+        except yaml.YAMLError, ValueError:  # the message would quote the file
             files.missing.append(f"{path}: it is not valid YAML")
         else:
             if isinstance(document, dict) and "keys" not in document:  # `keysFile` may have any name
@@ -100,7 +98,7 @@ def _redact_entry(line: str, redactor: Redactor) -> str:
         return line
     try:
         fields = json.loads("{" + rest)
-    except (ValueError, RecursionError):  # the journal has cut a long line
+    except ValueError, RecursionError:  # the journal has cut a long line
         return f"{head}: {REDACTED}"
     if "caller" in fields:  # only etcd's lines have it
         fields |= {name: REDACTED for name in _ETCD_QUOTES if name in fields}

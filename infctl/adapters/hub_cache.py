@@ -3,8 +3,6 @@
 Invariant: a file counts as ours only if we saw its download end, and nobody has replaced it since. All calls block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -58,7 +56,7 @@ def list_dense_layers(folder: Path) -> list[str]:
         if json.loads((folder / "config.json").read_bytes())["model_type"] != "gemma3_text":
             return []
         layers = [module["path"] for module in modules if module["type"] == "sentence_transformers.models.Dense"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return []
     return [f"{layer}/{name}" for layer in layers for name in ("config.json", "model.safetensors")]
 

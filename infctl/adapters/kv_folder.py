@@ -1,7 +1,5 @@
 """Inspects or cleans a KV store's folder through `infctl_engine.kv_sweep`, which describes the possible orders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

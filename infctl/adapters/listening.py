@@ -1,7 +1,5 @@
 """Opens the gateway's listening sockets. `infctl serve` opens the client port itself, and passes it on."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

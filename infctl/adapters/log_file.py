@@ -1,7 +1,5 @@
 """Reads a log as text lines, whatever its compression, encoding, colours and line ends. Memory use is bounded."""
 
-from __future__ import annotations
-
 import codecs
 import importlib
 import io

@@ -5,8 +5,6 @@ etcd, and the compared key is written to both, which fences an owner that uses e
 expired, no request waits for etcd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Asks the kernel which user has opened a TCP connection from 127.0.0.1."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -27,7 +25,7 @@ def is_from_owner(transport: asyncio.BaseTransport) -> bool:
     for find_user in (_ask_netlink, _search_proc):  # a sandbox may lack the first, and the second is slow
         try:
             return find_user(client, server) in (0, os.geteuid())
-        except (OSError, struct.error):
+        except OSError, struct.error:
             continue
     return False
 

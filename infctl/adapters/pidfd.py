@@ -3,8 +3,6 @@
 They fall back to raw system calls on Python builds that lack these functions, such as conda-forge's.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

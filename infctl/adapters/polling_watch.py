@@ -1,7 +1,5 @@
 """A watch for a store that has none: lists a prefix again and again, and yields the differences."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable

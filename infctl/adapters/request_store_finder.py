@@ -1,7 +1,5 @@
 """Finds the request store by the URL that gateways publish in etcd, for the CLI and for node daemons."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Invariant: a line that may report a fault but cannot be read is never passed over in silence.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re
@@ -83,7 +81,7 @@ def _from_json(text: str) -> str:
     try:
         message = json.loads(text)["MESSAGE"]
         return message if isinstance(message, str) else bytes(list(message)).decode("utf-8", "replace")
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return text
 
 

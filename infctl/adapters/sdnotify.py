@@ -4,8 +4,6 @@ Calls never block or raise, and do nothing without NOTIFY_SOCKET. The variables 
 child processes cannot notify on our behalf.
 """
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib

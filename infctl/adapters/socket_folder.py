@@ -1,7 +1,5 @@
 """A private folder for Unix sockets, at a path that can be part of an etcd endpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Recognises SGLang's weight cache daemon, which an operator runs to keep a model in GPU memory between launches."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

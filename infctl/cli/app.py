@@ -1,7 +1,5 @@
 """The top-level command tree: help sections, one-line summaries and the module of each command."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parses positional arguments: kinds, names and KIND/NAME addresses."""
 
-from __future__ import annotations
-
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import WORDS, Kind, nearest
 

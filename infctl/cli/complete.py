@@ -4,8 +4,6 @@ Invariants: it never raises, never writes to stderr, imports neither typer nor g
 with a short deadline. Commands and options come from `help/words.json`, which `make completions` generates.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable

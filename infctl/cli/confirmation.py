@@ -5,8 +5,6 @@ the flag to pass. `--yes` only answers prompts; `--force` and similar flags only
 `protected = true`, each risk level is treated as the next higher one and a reason is required.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import signal
@@ -121,7 +119,7 @@ def _interruptible() -> Iterator[None]:
     }
     try:
         yield
-    except (KeyboardInterrupt, typer.Exit):
+    except KeyboardInterrupt, typer.Exit:
         io.err()
         raise
     finally:

@@ -1,7 +1,5 @@
 """Opens a document in the user's editor."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

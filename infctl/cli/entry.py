@@ -3,8 +3,6 @@
 Help and `infctl version` are answered before the command tree or any slow module is imported.
 """
 
-from __future__ import annotations
-
 import sys
 
 TYPE_CHECKING = False  # importing typing is slow

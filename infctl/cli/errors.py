@@ -1,7 +1,5 @@
 """Exit codes and error formatting. The codes are a stable interface, listed in docs/reference/exit-codes.md."""
 
-from __future__ import annotations
-
 import json
 import traceback
 from typing import Final

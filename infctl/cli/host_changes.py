@@ -1,11 +1,9 @@
 """What the commands share that change this host as root."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -17,8 +15,6 @@ from infctl.client.hosts.state import (
 )
 from infctl.config.host_address import host_address
 from infctl.domain.errors import ConfigError, UsageError
-
-T = TypeVar("T")
 
 Name = Annotated[str, typer.Option("--name", metavar="NAME", help="The node's name; by default the host's.")]
 Address = Annotated[
@@ -34,7 +30,7 @@ Force = Annotated[
 ]
 
 
-def change_host(work: Callable[[], Awaitable[T]]) -> T:
+def change_host[T](work: Callable[[], Awaitable[T]]) -> T:
     async def run() -> T:
         async with lock_host():
             return await work()

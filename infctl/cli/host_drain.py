@@ -3,8 +3,6 @@
 All of it goes to stderr, and none of it changes the exit code, because scripts expect those of the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl.cli import io

@@ -4,8 +4,6 @@ Data goes to stdout, messages to stderr. Colour follows the terminal, NO_COLOR, 
 carries information by itself.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 
@@ -50,7 +48,7 @@ def err(text: str = "", *, end: str = "\n") -> None:
     try:
         sys.stderr.write(text + end)
         sys.stderr.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
 
 
@@ -86,7 +84,7 @@ def width(default: int = 0) -> int:
         return default
     try:
         return os.get_terminal_size(sys.stdout.fileno()).columns
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return default
 
 
@@ -96,7 +94,7 @@ def close_quietly() -> None:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             os.dup2(null, stream.fileno())
 
 

@@ -1,7 +1,5 @@
 """Builds the man page from the pre-rendered help pages: `infctl help man | man -l -`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 

@@ -3,8 +3,6 @@
 A single target fails with its own error. With several, exit code 7 means that some succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 

@@ -3,8 +3,6 @@
 `make completions` renders the files in `help/` at 80 columns; tests/cli/test_help.py checks that they are current.
 """
 
-from __future__ import annotations
-
 import os
 
 from infctl.cli import io

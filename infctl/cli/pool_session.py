@@ -3,8 +3,6 @@
 With `-o json` or `-o yaml`, stdout carries only the pool's document as `infctl get` prints it, also after a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

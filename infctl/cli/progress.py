@@ -3,8 +3,6 @@
 The outcome goes to stdout; the plan and progress go to stderr.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

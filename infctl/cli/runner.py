@@ -1,19 +1,15 @@
 """Runs a command's coroutine. SIGTERM and Ctrl-C cancel it, so its cleanup code runs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import typer
 
-T = TypeVar("T")
 
-
-def run_async(work: Coroutine[Any, Any, T]) -> T:
+def run_async[T](work: Coroutine[Any, Any, T]) -> T:
     """Return the coroutine's result. SIGINT raises KeyboardInterrupt (130); SIGTERM and SIGHUP exit with 143."""
     terminated = False
     # Commands report an etcd outage once themselves; the adapter would log it for every watch.

@@ -1,7 +1,5 @@
 """Reads and validates the YAML files of `apply` and `diff`. Notes on valid but surprising settings go to stderr."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

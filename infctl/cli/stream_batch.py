@@ -1,7 +1,5 @@
 """Shared by `migrate` and `cancel`: selects streams, prints the plan and reports each outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Stream filter options shared by `streams ls`, `migrate` and `cancel`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """How `cluster join` and `login` take their token."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Command groups that import a subcommand only when it is used, to keep start-up fast."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A row is printed only when a visible cell changes; ages do not count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import replace

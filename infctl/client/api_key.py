@@ -1,7 +1,5 @@
 """The API key with which commands send requests to a gateway."""
 
-from __future__ import annotations
-
 import os
 
 from infctl.domain.errors import UsageError

@@ -1,7 +1,5 @@
 """etcd as commands read it: with the stream records and events that gateways keep in Valkey, if they do."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 

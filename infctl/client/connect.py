@@ -4,8 +4,6 @@ A context has its own certificates; endpoints from the flag or the environment u
 variables. The token for the read-only APIs comes from INFCTL_READ_TOKEN_FILE, else from the context.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import AsyncIterator
@@ -141,6 +139,6 @@ def actor() -> str:
 
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = str(os.getuid())
     return f"{user}@{socket.gethostname()}"

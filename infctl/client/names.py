@@ -4,8 +4,6 @@ Invariant: a lookup takes at most `LOOKUP_TIMEOUT_S` seconds, reads no values ex
 raises only OSError and InfctlError, and returns only valid names.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -56,7 +54,7 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
             names = read(
                 endpoint, f"/infctl/v1/{cluster_target.cluster}/{_PREFIXES[kind]}/", deadline, cluster_target.tls
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         _write_cache(path, cache_key, names)
         return names
@@ -180,7 +178,7 @@ def _read_cache(path: str, cache_key: str) -> tuple[list[str], float]:
         age = time.time() - os.stat(path).st_mtime
         with open(path, encoding="utf-8") as file:
             stored_key, *names = file.read().splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return [], CACHE_STALE_S
     if stored_key != cache_key:
         return [], CACHE_STALE_S

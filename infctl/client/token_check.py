@@ -4,8 +4,6 @@ In an SSE id `<p>-<crc>`, `p` counts the tokens up to and including its frame, a
 little endian). Positions reveal the errors that the server knows of; a reference run reveals the rest.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Sequence

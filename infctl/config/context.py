@@ -10,8 +10,6 @@ user, password_file         # if etcd authenticates by password instead of certi
 protected = true            # changes need extra confirmation and a reason
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Callable
@@ -100,7 +98,7 @@ def load_contexts(path: Path | None = None) -> Contexts:
     path = path or config_home() / "config.toml"
     try:
         return _parse(path.read_text(encoding="utf-8"), path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return Contexts(path)
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: not valid TOML: {error}") from None
@@ -241,7 +239,7 @@ def _write(wanted: Contexts, change: Callable[[str], str]) -> None:
     path = Path(os.path.realpath(wanted.path))
     try:
         text = change(path.read_text(encoding="utf-8"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         text = change("")
     replace_file(path, text if _parses_to(text, wanted) else text_of(wanted))
 

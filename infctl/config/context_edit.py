@@ -3,8 +3,6 @@
 The caller parses the result, and rewrites the whole file if the layout was not understood.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping, Sequence

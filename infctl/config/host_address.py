@@ -3,8 +3,6 @@
 It must be a literal IP address: names can resolve differently on each host, and a wildcard cannot be connected to.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from urllib.parse import urlsplit
 

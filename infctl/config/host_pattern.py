@@ -1,7 +1,5 @@
 """Validates `mediaUrlHosts` entries, without pydantic, which a gateway started from flags never loads."""
 
-from __future__ import annotations
-
 import re
 
 PUBLIC_HOSTS = "@public"  # every host, at a public address

@@ -1,7 +1,5 @@
 """Defaults of the node daemon, kept apart so that a daemon without a config file does not load pydantic."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import dataclass, field
 from typing import Literal

@@ -1,7 +1,5 @@
 """Validates the web origins in `corsOrigins`."""
 
-from __future__ import annotations
-
 import re
 
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?")

@@ -1,7 +1,5 @@
 """Replaces a configuration file atomically."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

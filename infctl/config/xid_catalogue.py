@@ -1,7 +1,5 @@
 """Loads the built-in catalogue of Xids and SXids from the versioned CSV files in `data/xid`."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Iterator

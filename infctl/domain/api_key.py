@@ -1,7 +1,5 @@
 """An API key's principal, limits and expiry. Only the key's digest is held, never the key."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

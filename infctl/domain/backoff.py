@@ -1,7 +1,5 @@
 """The delays between tries, which double up to a limit. Callers add their own jitter."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Invariants: every reason in a fault notice, status or event is a `Cause`; an unk
 displayed unchanged; overload is never a fault. Callers only collect evidence; `classify` alone interprets it.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from dataclasses import dataclass

@@ -20,8 +20,6 @@ InfctlError
 └─ InvariantBroken       a bug in infctl            exit 70
 """
 
-from __future__ import annotations
-
 
 class InfctlError(Exception):
     """Base class of all errors that infctl raises deliberately."""

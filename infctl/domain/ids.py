@@ -3,8 +3,6 @@
 The time and random bytes are arguments: this module reads neither a clock nor entropy.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from hashlib import blake2b

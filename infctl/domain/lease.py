@@ -4,8 +4,6 @@ The deadline is the time the last successful renewal was *sent* plus the granted
 The store may keep the lease longer (a restart resets the TTL), never shorter. Only a definite response loses it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Shared value types: roles, endpoints, recovery contracts and cluster timers. Durations are seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ Redaction is irreversible. An address gets the same placeholder throughout, so l
 needed for diagnosis (PCI addresses, times, token counts) are kept.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 A verification error concerns the peer's certificate; an alert means that the peer rejected ours.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 EXPIRED = "CertificateExpired"

@@ -3,16 +3,12 @@
 A frozen dataclass sets each field through `object.__setattr__`, which is several times slower.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar, dataclass_transform
-
-Kind = TypeVar("Kind")
+from typing import TYPE_CHECKING, Any, dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def value(kind: type[Kind]) -> type[Kind]:
+def value[Kind](kind: type[Kind]) -> type[Kind]:
     """Make a hashable dataclass that must not be mutated."""
     return dataclass(unsafe_hash=True)(kind)
 

@@ -1,7 +1,5 @@
 """Credentials for etcd password authentication."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

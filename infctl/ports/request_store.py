@@ -13,8 +13,6 @@ Every `Store` is one. It promises less than a `Store` (checked by the request st
 * A failover may lose the latest acknowledged writes of any partition.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path

@@ -13,8 +13,6 @@ Every implementation guarantees (checked by the store contract tests):
 Keys are `str`, values `bytes`. Revisions increase strictly.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from enum import StrEnum
 from typing import Protocol

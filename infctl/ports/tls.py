@@ -1,7 +1,5 @@
 """The files and the expected server name of a TLS connection."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The blocking client. It does the I/O; `session` makes the decisions."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

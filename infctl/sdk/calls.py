@@ -1,19 +1,15 @@
 """The settings and request methods that both clients share."""
 
-from __future__ import annotations
-
 import json
 import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from infctl.domain.errors import UsageError
 from infctl.sdk.session import StreamRequest, StreamSession
-
-S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +59,7 @@ class StreamBase:
         return self._session.recovery
 
 
-class Calls(ABC, Generic[S]):
+class Calls[S](ABC):
     """Each method returns a stream immediately; the request is sent when iteration starts.
 
     Keyword arguments become fields of the request body, except: `deadline` (seconds); `resume=False` to end the request

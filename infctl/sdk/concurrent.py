@@ -1,7 +1,5 @@
 """The asyncio client. It does the I/O; `session` makes the decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

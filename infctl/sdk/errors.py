@@ -3,8 +3,6 @@
 `retryable` says whether the same request may succeed later. See `docs/clients/errors.md`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any
@@ -138,7 +136,7 @@ def refused(status: int, headers: Mapping[str, str], body: bytes) -> GatewayErro
     """Convert a non-200 response. One from something else, such as a proxy, is retryable if its status is 5xx."""
     try:
         document = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     retry_after = _parse_retry_after(headers.get("retry-after", ""))
     if isinstance(document, dict) and isinstance(document.get("error"), dict):

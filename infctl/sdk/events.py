@@ -1,7 +1,5 @@
 """Parses server-sent events. An event is complete only after its blank line, so a truncated one is never delivered."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -60,7 +58,7 @@ class Reader:
             return Event(None, mark)
         try:
             body = json.loads(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             body = None
         if not isinstance(body, dict):
             raise Unreachable("a stream event is not a JSON object")

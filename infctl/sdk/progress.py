@@ -5,8 +5,6 @@ connection counts as broken and the stream resumes from the last good id. Events
 are deduplicated by content.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import zlib
@@ -60,7 +58,7 @@ class Progress:
         try:
             chunk = _decode_generate(event.body) if "output_ids" in event.body else _decode_choice(event.body)
             new = self._take_with_id(event, chunk) if event.mark else self._take_without_id(chunk)
-        except (ValueError, TypeError, AttributeError, KeyError, IndexError, struct.error):
+        except ValueError, TypeError, AttributeError, KeyError, IndexError, struct.error:
             raise Unreachable("a stream event has an unexpected shape") from None
         self.begun = self.begun or new is not None
         return new

@@ -5,8 +5,6 @@ delivers a new token resets the retry budget. A request is resent only if the ca
 rewind.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

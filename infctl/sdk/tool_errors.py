@@ -1,7 +1,5 @@
 """The outcomes of a tool call other than a result. See `docs/clients/tools.md`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.errors import InfctlError

@@ -4,8 +4,6 @@ There is no I/O here. The generators yield steps, and `tools` performs them and 
 blocking and async tools share every decision.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import inspect
@@ -16,7 +14,7 @@ import uuid
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from infctl.domain.backoff import backoff_delay
 from infctl.domain.errors import UsageError
@@ -50,8 +48,7 @@ class Invoke:
     renewal: Callable[[], Steps[None]]
 
 
-T = TypeVar("T")
-Steps = Generator[Call | Invoke | float, Any, T]
+type Steps[T] = Generator[Call | Invoke | float, Any, T]
 """A Call is answered with an `httpx.Response`. A number is a pause in seconds."""
 
 

@@ -1,7 +1,5 @@
 """The tool decorators of both clients. They do the I/O; `tool_run` makes the decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -9,7 +7,7 @@ import functools
 import inspect
 import threading
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import httpx
 
@@ -19,10 +17,8 @@ from infctl.sdk.session import Call
 from infctl.sdk.tool_run import Invoke, Steps, Tool
 from infctl.sdk.transport import timeout_of, translate_errors
 
-Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
 
-
-class ToolExecutor(Generic[Http]):
+class ToolExecutor[Http: (httpx.Client, httpx.AsyncClient)]:
     settings: Settings
     http: Http
     _cancelled_calls: set[asyncio.Task[Any]]  # of an AsyncClient; their threads may still run

@@ -1,7 +1,5 @@
 """The httpx limits, timeouts and error translation that both clients share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,10 +4,8 @@ Stored values may come from another version or program: invalid ones raise `BadR
 to skip them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, is_dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -27,8 +25,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=False):
     v: int = 1
 
 
-R = TypeVar("R", bound=Record)
-
 _decoder: msgspec.json.Decoder[dict[str, Any]] = msgspec.json.Decoder(dict[str, Any])
 
 
@@ -36,7 +32,7 @@ def encode(record: Record) -> bytes:
     return msgspec.json.encode(record)
 
 
-def decode(kind: type[R], value: bytes) -> R:
+def decode[R: Record](kind: type[R], value: bytes) -> R:
     """Read one record. Raises BadRecord with the field that is wrong."""
     try:
         return msgspec.json.decode(value, type=kind)
@@ -45,7 +41,7 @@ def decode(kind: type[R], value: bytes) -> R:
 
 
 @dataclass(frozen=True, slots=True)
-class Stored(Generic[R]):
+class Stored[R: Record]:
     """A record together with the fields that this version does not know."""
 
     record: R
@@ -57,7 +53,7 @@ class Stored(Generic[R]):
         return msgspec.json.encode(_merge_unknown(msgspec.to_builtins(record), self.unknown))
 
 
-def decode_stored(kind: type[R], value: bytes, mod_revision: int = 0) -> Stored[R]:
+def decode_stored[R: Record](kind: type[R], value: bytes, mod_revision: int = 0) -> Stored[R]:
     """Read a record that will be written back."""
     record = decode(kind, value)
     try:

@@ -3,8 +3,6 @@
 The writer chooses the event id, so that it can update the event while streams recover; its time is the last update's.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.causes import traits
@@ -69,5 +67,5 @@ def impact_of(event: EventRecord) -> FaultImpact | None:
                 float(fields.get("bystander_slowed_ms", 0)) / 1000.0,
             ),
         )
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None

@@ -3,8 +3,6 @@
 Daemons and the CLI share it, so that both leave the same keys.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.domain.causes import is_external

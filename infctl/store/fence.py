@@ -1,7 +1,5 @@
 """The transaction that fences a launch without its daemon, shared by `infctl bump` and the controller (R1)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from msgspec.structs import replace

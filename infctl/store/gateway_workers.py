@@ -1,7 +1,5 @@
 """Shows the workers of a gateway, each of which has its own record and status, as one gateway (ADR 21)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Times an intent's start deadline with an etcd lease, so that its writer's and executor's clocks need not agree."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from infctl.domain.errors import LeaseLost

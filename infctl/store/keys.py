@@ -1,7 +1,5 @@
 """The etcd key layout (docs/reference/etcd-keys.md). All keys are built here."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.model import Role

@@ -1,7 +1,5 @@
 """The reply in which a node daemon gives gateways the block hashes of a launch. It is never stored in etcd."""
 
-from __future__ import annotations
-
 import msgspec
 
 WAIT = 5.0  # seconds for which the daemon holds a request while there is no change

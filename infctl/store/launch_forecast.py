@@ -1,7 +1,5 @@
 """Reads from the stored records whether a pool has a launch on its way. Gateways and `describe` share this."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Container
 from dataclasses import replace

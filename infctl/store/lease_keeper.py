@@ -5,8 +5,6 @@ a renewal succeeds. Holders must check `holding` right before they act: after a 
 the clock is correct.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

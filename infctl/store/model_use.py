@@ -1,7 +1,5 @@
 """Which weights the pools need. The controller, `infctl get models` and the daemons' deletions share this."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Protocol

@@ -5,8 +5,6 @@ controller's leader repeats it for writers that do not, such as release 0.1.0. A
 too many does no harm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Decides which disruption permits count: a permit ends with the operation that took it, released or not."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from infctl.domain.operations.intents import CLOSED

@@ -4,8 +4,6 @@ Invariant: the revision that has the spec's hash follows the spec, so aliases an
 Every other revision keeps the settings that it had last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import product
 

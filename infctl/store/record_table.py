@@ -1,7 +1,5 @@
 """Which record is stored under which key, and where a snapshot of the cluster keeps it."""
 
-from __future__ import annotations
-
 import re
 
 from infctl.store.codec import Record

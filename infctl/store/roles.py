@@ -5,8 +5,6 @@ roles that need them. etcd grants whole key ranges, so whoever writes a group's 
 is accepted for daemons, but not for gateways.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum

@@ -3,8 +3,6 @@
 Fields at their default are left out, so adding a field in a later release changes no hash and restarts nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

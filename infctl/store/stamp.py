@@ -1,7 +1,5 @@
 """Wall-clock timestamps and time-ordered ids for records."""
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import UTC, datetime

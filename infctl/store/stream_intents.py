@@ -4,8 +4,6 @@ An intent names the owning gateways and each stream's term, so it expires if a s
 their statuses are leased and disappear on their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,10 +1,7 @@
 """Looks up a stream that may not be in the store yet: a client learns its id before the gateway has written it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from infctl.domain.ids import is_stream_id, made_at
 from infctl.store import stamp
@@ -14,10 +11,10 @@ YOUNG = 10.0  # seconds: an id is made before the admission wait, and by another
 # seconds between reads; the first is enough unless the gateway or etcd is slow
 PAUSES = (2 * BATCH_SECONDS, 0.3, 0.5, 1.0)
 
-Found = TypeVar("Found")
 
-
-async def read_patiently(stream_id: str, read: Callable[[], Awaitable[Found]], *, after_outage: bool = False) -> Found:
+async def read_patiently[Found](
+    stream_id: str, read: Callable[[], Awaitable[Found]], *, after_outage: bool = False
+) -> Found:
     """Call `read`; if it finds nothing and the record may still be unwritten, retry for two seconds."""
     result = await read()
     if result or not is_stream_id(stream_id):

@@ -3,8 +3,6 @@
 Invariants: no action is bound to a bare letter, and none runs before a dialog has named its targets.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

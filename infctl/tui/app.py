@@ -4,8 +4,6 @@ Invariants: opening a view fetches nothing; the age of the data is always visibl
 as stale, and disables actions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """ASCII-only rendering: replaces every other character with ASCII of the same width."""
 
-from __future__ import annotations
-
 from rich.cells import cell_len
 from rich.segment import Segment
 from textual.color import Color

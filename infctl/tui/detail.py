@@ -1,7 +1,5 @@
 """The detail view of one object: its description, explanation, YAML document or engine log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
@@ -109,7 +107,7 @@ class Detail:
             text = yaml.safe_dump(row.document, sort_keys=False, allow_unicode=True)
             yield from (((flat(line), ""),) for line in text.splitlines())
 
-    async def follow_live_data(self, snapshot: Callable[[], Snapshot]) -> AsyncGenerator[None, None]:
+    async def follow_live_data(self, snapshot: Callable[[], Snapshot]) -> AsyncGenerator[None]:
         """Yield whenever new live data has arrived. Returns once there can be no more."""
         if self._target is None:
             if self.mode is Mode.LOG:

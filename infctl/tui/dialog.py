@@ -4,8 +4,6 @@ Invariants: Cancel has the initial focus; only dry runs happen before the user c
 command running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ Invariants: one snapshot feeds every view. Updates come at most every 0.5 s and 
 processing them is slow. While etcd is unreachable, the last snapshot is repeated with its age.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -52,7 +50,7 @@ class Feed(Protocol):
 
     title: str
 
-    def updates(self) -> AsyncGenerator[FeedUpdate, None]: ...
+    def updates(self) -> AsyncGenerator[FeedUpdate]: ...
 
 
 class ClusterFeed:
@@ -68,7 +66,7 @@ class ClusterFeed:
             except OSError as error:
                 raise ConfigError(f"{record}: {error.strerror}") from None
 
-    async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
+    async def updates(self) -> AsyncGenerator[FeedUpdate]:
         recorder = self._recorder
         tap = recorder.tap if recorder else None
         etcd: list[EtcdStatus | None] = [None]
@@ -124,7 +122,7 @@ class RecordingFeed:
         self._recording = Recording(path)
         self.title = f"{self._recording.head.cluster} (recording {path.name})"
 
-    async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
+    async def updates(self) -> AsyncGenerator[FeedUpdate]:
         snapshot = Snapshot()
         shown_at: datetime | None = None
         last = FeedUpdate(snapshot, frozenset(), datetime.now().astimezone())

@@ -3,8 +3,6 @@
 Columns never shrink while shown, so the layout is stable. The cursor follows its object when rows move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The help overlay, which lists all key bindings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Runs `infctl` commands for the dashboard and collects their output. They outlive their dialog."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A scrollable widget of styled lines, for pages, summaries, logs and help. Repaints only changed lines."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Polls gateways and daemons for values that etcd does not keep current: token counts and GPU memory."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

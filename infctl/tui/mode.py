@@ -1,7 +1,5 @@
 """The modes of the detail view."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

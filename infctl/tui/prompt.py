@@ -1,7 +1,5 @@
 """The prompt at the bottom of the screen: `/` filters rows, `:` jumps to a view or an object."""
 
-from __future__ import annotations
-
 from textual import on
 from textual.message import Message
 from textual.widgets import Input

@@ -1,7 +1,5 @@
 """Pure functions that render the header, tabs, stale-data banner and key hints."""
 
-from __future__ import annotations
-
 from infctl.tui.actions import ACTIONS
 from infctl.tui.feed import FeedUpdate
 from infctl.tui.views import VIEWS

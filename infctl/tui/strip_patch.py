@@ -3,8 +3,6 @@
 At hundreds of lines per second these cycles add up to many megabytes, and collecting them causes visible pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from textual.strip import Strip

@@ -4,8 +4,6 @@ Escape also starts the arrow-key sequences, so it counts only when nothing follo
 ms, which would use up the whole latency budget of a key press.
 """
 
-from __future__ import annotations
-
 from codecs import getincrementaldecoder
 from os import read
 from selectors import EVENT_READ, SelectSelector

@@ -1,7 +1,5 @@
 """The dashboard's views, with their rows and columns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

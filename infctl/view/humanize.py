@@ -1,7 +1,5 @@
 """Human-readable times, durations and sizes. The current time is always an argument."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

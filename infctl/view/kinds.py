@@ -1,7 +1,5 @@
 """Object kinds and their aliases. Shell completion loads this module, so it must stay cheap to import."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

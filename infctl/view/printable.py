@@ -1,7 +1,5 @@
 """Escapes untrusted text, so that model output and logs cannot control the terminal. Has no imports."""
 
-from __future__ import annotations
-
 
 def printable(text: str) -> str:
     """Escape control characters, except newlines and tabs."""

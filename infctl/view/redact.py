@@ -4,8 +4,6 @@ It errs on the side of hiding, but always keeps numbers and booleans. All `env` 
 could be a secret.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

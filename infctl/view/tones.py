@@ -1,7 +1,5 @@
 """Maps phases and states to a severity, which front ends show as a colour."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

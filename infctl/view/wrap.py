@@ -1,7 +1,5 @@
 """Word wrapping with a hanging indent."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Exports the command tree as `help/words.json`, so that shell completion need not import it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

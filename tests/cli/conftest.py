@@ -1,7 +1,5 @@
 """A real etcd holding a small fixed cluster, and a fixture that runs `infctl` as a subprocess."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -3,8 +3,6 @@
 Objects allow additional properties, so that later versions can add fields.
 """
 
-from __future__ import annotations
-
 import json
 from functools import reduce
 from operator import or_

@@ -1,7 +1,5 @@
 """`infctl apply`: outcomes, validation before the first write, and preservation of unknown fields."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

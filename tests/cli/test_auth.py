@@ -1,7 +1,5 @@
 """`infctl auth key new`: stdout holds only the key, and a gateway accepts it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`infctl auth init` on an etcd with authentication: what each role can and cannot do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Shell completion: candidates, real shells, and an etcd that is down or returns garbage."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`infctl config`: listing and switching contexts, and overrides from the environment."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Confirmation prompts with a terminal, without one, and in a protected context."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Ctrl-C stops watching an operation without undoing it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """`infctl debug bundle` contains diagnostics but no prompts, responses or secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tarfile

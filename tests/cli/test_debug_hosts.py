@@ -1,7 +1,5 @@
 """The journals and settings in `infctl debug bundle`. Everything that must stay out of it contains "hush"."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

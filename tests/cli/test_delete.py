@@ -1,7 +1,5 @@
 """`infctl delete` requires the name and refuses serving groups and non-empty pools."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """`infctl describe`: golden pages at a fixed time, in a pipe and at 80 and 120 columns."""
 
-from __future__ import annotations
-
 import contextlib
 import io as std_io
 import os

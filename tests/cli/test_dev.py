@@ -1,7 +1,5 @@
 """`infctl dev up` and `down`: idempotent, and stopping only their own processes, even after a daemon crash."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`infctl diff`: golden output and exit codes. It writes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """`infctl doctor` with a real etcd and with an unreachable one."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cli.test_schemas import shipped

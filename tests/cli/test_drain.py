@@ -1,7 +1,5 @@
 """`drain`, `restart` and `cordon`: validation before any write, and the printed plan."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Exit codes and the error format: text or one line of JSON on stderr, nothing on stdout."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

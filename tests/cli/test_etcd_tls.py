@@ -1,7 +1,5 @@
 """The CLI against an etcd that requires client certificates, including errors for bad TLS files."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

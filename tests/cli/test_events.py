@@ -1,7 +1,5 @@
 """`infctl events`: filters and the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

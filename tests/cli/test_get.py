@@ -1,7 +1,5 @@
 """`infctl get`: golden tables and documents."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

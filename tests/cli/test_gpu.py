@@ -1,7 +1,5 @@
 """`infctl gpu` against a real etcd: GPU lookup, `show` with and without a daemon, `events` and `clear`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The pre-rendered help matches the command tree, and printing it imports nothing slow."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

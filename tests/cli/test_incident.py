@@ -1,7 +1,5 @@
 """`infctl incident` against the node daemon's real read-only API."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

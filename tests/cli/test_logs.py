@@ -1,7 +1,5 @@
 """`infctl logs` against the node daemon's real API and a real etcd: golden stdout and stderr."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

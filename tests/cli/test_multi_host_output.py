@@ -1,7 +1,5 @@
 """Pages, tables and documents of multi-host groups."""
 
-from __future__ import annotations
-
 import contextlib
 import io as std_io
 import os

@@ -1,7 +1,5 @@
 """`infctl node doctor` on fake host directories, with a fake NVML subprocess."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A context that authenticates to etcd with a user name and password."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`infctl policy`: showing, editing and confirming changes, and concurrent edits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """`scale`, `rollout` and `controller` against statuses that the test writes in the controller's place."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

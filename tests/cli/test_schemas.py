@@ -1,7 +1,5 @@
 """The shipped JSON schemas match the program's types and validate its output."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

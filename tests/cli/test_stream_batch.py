@@ -1,7 +1,5 @@
 """`migrate` and `cancel` with no matching streams, and in a protected context."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`infctl streams`, `migrate` and `cancel` against real gateways, daemons and simulated engines."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 IDs, times, sizes and ports are masked. INFCTL_UPDATE_GOLDEN=1 regenerates the files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

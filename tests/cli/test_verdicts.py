@@ -1,7 +1,5 @@
 """An operator lists, reads and clears refused requests and load limits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

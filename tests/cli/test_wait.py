@@ -1,7 +1,5 @@
 """`infctl wait`: exit codes, and returning as soon as etcd changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`--watch`: the initial objects, then each change once, as a table and as JSON lines."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

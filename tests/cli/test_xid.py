@@ -1,7 +1,5 @@
 """`infctl xid` without a cluster, on any log format and on a growing log."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -49,7 +49,7 @@ class Release:
         try:
             argv = ["git", "archive", self.commit, "infctl", "daemon", "docs"]
             archive = subprocess.run(argv, cwd=TODAY, capture_output=True, timeout=60, check=True).stdout
-        except (FileNotFoundError, subprocess.CalledProcessError):
+        except FileNotFoundError, subprocess.CalledProcessError:
             return False
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             for member in filter(tarfile.TarInfo.isfile, tar):

@@ -4,8 +4,6 @@ Engines are shared by the whole run and restarted only after a test has terminat
 because two ranks that synchronise on two CPU cores decode many times more slowly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

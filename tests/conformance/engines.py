@@ -3,8 +3,6 @@
 Each engine runs in its own session, and only processes started here are signalled.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

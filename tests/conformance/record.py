@@ -6,8 +6,6 @@ Starts a fresh engine for it, so that nothing is cached. Paths of this machine a
 `test_engine_recorded` compares shapes, so tokens and times may differ.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

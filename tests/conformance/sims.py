@@ -1,7 +1,5 @@
 """Starts simulated engines with custom flags, for behaviour that only the simulator can show."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Helpers that call an engine and keep each raw frame of the response with its arrival time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -99,7 +97,7 @@ async def stream(
                         if on_frame:
                             await on_frame(len(out.raw))
                 assert buffer == b"", buffer
-        except (httpx.RemoteProtocolError, httpx.ReadError):
+        except httpx.RemoteProtocolError, httpx.ReadError:
             out.broken = True
         out.ended = time.monotonic()
     return out

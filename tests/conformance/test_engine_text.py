@@ -1,7 +1,5 @@
 """The gateway's tokenizer and detokenizer agree with the engine's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

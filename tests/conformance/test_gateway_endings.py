@@ -3,8 +3,6 @@
 Each case goes to both. The gateway may add fields, but it must have each of SGLang's with the same value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """A gateway returns what the engine behind it would return: token ids, text, usage and log probabilities."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -23,14 +23,14 @@ async def answers(engine: Engine, path: str, seconds: float = 20.0) -> int | Non
     async with engine.client(timeout=seconds) as client:
         try:
             return (await client.get(path)).status_code
-        except (httpx.ReadTimeout, httpx.RemoteProtocolError, httpx.ReadError):
+        except httpx.ReadTimeout, httpx.RemoteProtocolError, httpx.ReadError:
             return None
 
 
 async def refuses(engine: Engine) -> bool:
     try:
         await answers(engine, "/ready", 2.0)
-    except (httpx.ConnectError, httpx.ConnectTimeout):
+    except httpx.ConnectError, httpx.ConnectTimeout:
         return True
     return False
 

@@ -1,7 +1,5 @@
 """A simulated prefill/decode pair generates the same tokens as one engine and fails as SGLang 0.5.23 does."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

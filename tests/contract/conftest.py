@@ -1,7 +1,5 @@
 """Fixtures that run a contract test on the in-memory store and on every etcd version installed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

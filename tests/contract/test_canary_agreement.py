@@ -1,7 +1,5 @@
 """A pool's canary output in a real etcd: two groups confirm it, two outvote one, and each change is one event."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The embedded etcd: one process per directory, which can be found again and stopped safely."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What still works when etcd's database is full, and how it is repaired, on every etcd version."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

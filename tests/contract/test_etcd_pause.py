@@ -1,7 +1,5 @@
 """A new connection waits for an etcd that pauses for a few seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

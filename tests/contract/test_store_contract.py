@@ -3,8 +3,6 @@
 Keys, transactions and leases; watches are in `test_store_watches.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Every etcd version executes random transactions exactly as the in-memory store does."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutual TLS against every etcd version: valid files work, each invalid one is diagnosed, and roles are enforced."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The contract of watches and of outages, on every implementation of the store port."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

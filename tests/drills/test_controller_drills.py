@@ -1,7 +1,5 @@
 """The controller's drills run on a live cluster, and fail if the controller ignores its pause."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Drills can fail: each detects a sabotaged build that lacks a check or runs its steps in the wrong order."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from pathlib import Path

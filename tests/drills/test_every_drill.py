@@ -1,7 +1,5 @@
 """Every shipped drill passes on a fresh cluster. Only in virtual time does it check its timing too."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """`infctl serve` and `infctl chat` on the simulated engine, as a user runs them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """SGLang's flags and large requests through `infctl serve`, on the simulated engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

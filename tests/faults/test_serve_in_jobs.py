@@ -207,13 +207,14 @@ def test_sbatch_script_through_a_killed_rank(slurm):
 def test_containerfile(tmp_path):
     wheels = tmp_path / "wheels"
     pip = [sys.executable, "-m", "pip"]
-    subprocess.run([*pip, "wheel", "--quiet", "--wheel-dir", wheels, CHECKOUT], check=True, timeout=600)
+    subprocess.run([*pip, "wheel", "--quiet", "--wheel-dir", wheels, CHECKOUT, "uv"], check=True, timeout=600)
     with private_podman() as podman:
         # The build has no network: its packages and etcd come from this folder.
         shutil.copy(find_etcd().path, wheels / "etcd")
         python = Path(sys.executable).resolve()
         path = f"{python.parent}:/usr/bin:{wheels}"
-        podman.import_image("localhost/base", PATH=path, PIP_NO_INDEX="1", PIP_COMPILE="0", PIP_FIND_LINKS=str(wheels))
+        offline = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(wheels), "UV_OFFLINE": "1", "UV_FIND_LINKS": str(wheels)}
+        podman.import_image("localhost/base", PATH=path, **offline)
         volumes = [f"--volume={volume}" for volume in (*podman.volumes, f"{wheels}:{wheels}:ro")]
         options = ["--isolation=chroot", "--layers=false", "--build-arg=BASE=localhost/base", "--tag=localhost/infctl"]
         podman.run("build", *options, *volumes, "--file", CHECKOUT / "configs/Containerfile", wheels)

@@ -3,8 +3,6 @@
 `python tests/gpu/cuda.py null|far|spin|idle`: a process to be thrown away. Each says a line `ready` (or why not) first.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import time

@@ -3,8 +3,6 @@
 Each runs in a process of its own, since any call may hang. Nothing is reset and no setting of the card is touched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

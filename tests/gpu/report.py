@@ -3,8 +3,6 @@
 Every part has its deadline; one that hangs is killed once and told, and the others go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

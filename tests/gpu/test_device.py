@@ -1,7 +1,5 @@
 """The device check on a real GPU: every open question gets an answer, and the card is as it was before."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Check that docs/clients/errors.md lists exactly the errors in the source, with their status or exit code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

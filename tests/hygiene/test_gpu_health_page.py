@@ -1,7 +1,5 @@
 """Check that docs/reference/gpu-findings.md lists every class, state, event and setting."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Check that docs/concepts/health.md lists every cause and every failure reason."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

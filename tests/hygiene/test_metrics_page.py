@@ -1,7 +1,5 @@
 """Generate the tables of docs/reference/metrics.md from the metric definitions, and check that they are current."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -37,7 +35,7 @@ def tables() -> str:
     for title, catalogues in PARTS.items():
         lines += ["", f"## {title}", "", "| metric | type | labels | unit | meaning |", "|---|---|---|---|---|"]
         for metric in (metric for catalogue in catalogues for metric in catalogue):
-            labels = "; ".join(map(describe_label, metric.labels, metric.label_values))
+            labels = "; ".join(map(describe_label, metric.labels, metric.label_values, strict=True))
             lines.append(f"| `{metric.exported_name}` | {metric.kind} | {labels} | {metric.unit} | {metric.meaning} |")
     return "\n".join(lines) + "\n"
 

@@ -1,7 +1,5 @@
 """Check that docs/reference/openapi.yaml matches the gateway's routes, headers, errors and request bodies."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import fields as dataclass_fields

@@ -1,7 +1,5 @@
 """Check that the shipped Prometheus rules and Grafana dashboard are valid and use only exported metrics."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 `orders` gives the faults to inject for a cell, and `promised` gives what its client can rely on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """A client for every API that records all it receives and lists the guarantees that were broken."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

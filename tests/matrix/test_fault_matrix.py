@@ -4,8 +4,6 @@ INFCTL_MATRIX=all runs every request kind too. After each migration, the gateway
 worker: a client that sees it received a frame of a fenced epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

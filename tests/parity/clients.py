@@ -1,7 +1,5 @@
 """Sends a chat through any of the three APIs, and reads each kind of reply into the same fields."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What it means that the gateway equals SGLang. Each allowance here is a row of the table in docs/clients/models.md."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

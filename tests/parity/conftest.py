@@ -1,7 +1,5 @@
 """One preloaded SGLang, etcd and gateway for all tests of this folder. Each test starts its own engines."""
 
-from __future__ import annotations
-
 import pytest
 import pytest_asyncio
 

@@ -1,7 +1,5 @@
 """A real gateway and etcd in front of SGLang's HTTP layer, whose output the test dictates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """For every parser of the installed SGLang, the gateway answers as SGLang's own chat route does."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

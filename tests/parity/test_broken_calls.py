@@ -1,7 +1,5 @@
 """What only resembles a call is never run, and does not end the conversation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests and outputs on which other inference servers have failed their clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 The fields that the gateway reads itself need a model, so tests/conformance/test_gateway_fields.py compares those.
 """
 
-from __future__ import annotations
-
 import re
 from fnmatch import filter as matching
 

@@ -1,7 +1,5 @@
 """Output that is easy to get wrong, with the right answer spelled out."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """An answer equals SGLang's uninterrupted one after a kill, a resume or a takeover, or it ends with a typed error."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -3,8 +3,6 @@
 A format that fails here must leave `STREAMED_FORMATS` or `FORMATS`.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from dataclasses import replace

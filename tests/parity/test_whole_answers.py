@@ -1,7 +1,5 @@
 """Where SGLang's whole answer differs from its streamed one, so does the gateway's."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

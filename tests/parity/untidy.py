@@ -1,7 +1,5 @@
 """Seeded output of a model that does not keep to its format."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import pairwise

@@ -3,8 +3,6 @@
 `default` and `long` generate the same examples on every run. `search` generates new ones.
 """
 
-from __future__ import annotations
-
 import os
 
 from hypothesis import settings

@@ -1,7 +1,5 @@
 """The keys of a multi-host group's launches, and the changes that a member's two watches have yet to deliver."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The admission queue serves higher priorities first, respects its limits and loses no request."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A token bucket never grants more than its burst and rate allow, even if the clock jumps."""
 
-from __future__ import annotations
-
 import math
 
 import hypothesis.strategies as st

@@ -1,7 +1,5 @@
 """A canary output is confirmed by two groups or by the operator, in any order of votes, and then stays confirmed."""
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Seeded rollouts and scaling in virtual time, with default settings. `run_rollout(seed)` repeats a run."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The drain state machine under lagging gateways, endless streams, store failures, crashes and cancellation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -4,8 +4,6 @@ The model acts as the executor. Invariants: no step raises, every routing stop g
 finding closes without a reason, state stays bounded, and a GPU's state is that of its worst finding.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -5,8 +5,6 @@ and leases expire unnoticed. The daemon crashes after any prefix of its effects,
 launch. The checks cover the store's content, the running processes and the group's phase once the faults stop.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -4,8 +4,6 @@ The model has an engine with transient faults, gateways that report suspicions, 
 arbitrary delay. The checks use the probe results that the machine received, not the machine's own fields.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """The kernel log parser never raises on a damaged line, and ignores prefixes and escaping."""
 
-from __future__ import annotations
-
 import itertools
 
 import hypothesis.strategies as st

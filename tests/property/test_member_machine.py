@@ -5,8 +5,6 @@ through a relist. Store writes may apply late or never, and processes die unnoti
 of its effects, and its successor adopts or kills the processes before it reads the store.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Reasoning, content and tool calls parse the same however the output is split into chunks."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain, pairwise
 from typing import Any

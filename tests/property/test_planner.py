@@ -3,8 +3,6 @@
 `ModelCluster` checks that no GPU is given out twice and that only stopped or fenced groups are removed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

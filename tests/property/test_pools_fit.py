@@ -1,7 +1,5 @@
 """Seeded placement of pools that are known to fit, in virtual time and with default settings."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -5,8 +5,6 @@ and reordered, and the gateway may crash after any prefix of its effects. The ch
 attempt produced them, how many attempts hold a worker, and the final state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 import pytest

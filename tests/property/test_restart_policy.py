@@ -1,7 +1,5 @@
 """For any history of exits, restart delays are bounded, crash loops stop, and planned stops do not count."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The SDK yields no gap and no duplicate, wherever a connection is cut and however frames are grouped."""
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 from hypothesis import given
 

@@ -4,8 +4,6 @@ Hypothesis picks rules uniformly and disables some for a whole run. Where each s
 runs rarely get far. Here a single rule draws among the enabled actions by weight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, ClassVar
 

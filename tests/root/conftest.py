@@ -1,7 +1,5 @@
 """Fixtures for tests that need root. Without root the tests are skipped, except in CI, where they fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Launches in a cgroup and in a transient systemd unit pass the same cases as launches in a session."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`systemctl restart`, an upgrade and `systemctl stop` of the installed gateway unit, under load."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

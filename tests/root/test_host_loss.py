@@ -4,8 +4,6 @@ The tests share one cluster in network namespaces. Host `c` runs the gateway and
 Each test starts its own group on hosts `a` and `b`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

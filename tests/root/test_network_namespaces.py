@@ -1,7 +1,5 @@
 """The simulated hosts of the root tests reach each other, and partitions and power loss behave as real ones do."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A group with an unkillable process reports where that process is blocked. Only its GPU memory delays a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

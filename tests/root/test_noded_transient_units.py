@@ -1,7 +1,5 @@
 """Under systemd every launch is a transient unit: it outlives its daemon, keeps its exit status, and leaves nothing."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

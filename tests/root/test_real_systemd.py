@@ -1,7 +1,5 @@
 """The systemd that the other root tests boot works like a real one and leaves nothing behind."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A process in state D that survives SIGKILL is reported with its wait channel and is not treated as gone."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The installed units under a real systemd: start, reload, watchdog, hardening, bad configuration and stop."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The clients of a scenario: each sends its conversation, reads the answer, runs a tool, and comes back with more."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
@@ -58,7 +56,7 @@ class Step:
 
     def list_pauses(self, end: float) -> list[Span]:
         times = self.progress if self.is_complete else [*self.progress, end]
-        return list(map(Span, times, times[1:]))
+        return list(map(Span, times, times[1:], strict=False))
 
 
 async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents: Agents, step: Step) -> str:

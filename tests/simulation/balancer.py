@@ -4,8 +4,6 @@ It keeps a conversation on its engine, and gives a new one to the engine that ha
 refuse a connection or fail their health check, and replays nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -33,7 +31,7 @@ class Balancer:
             try:
                 async with asyncio.timeout(HEALTH_SECONDS), self._http.get(f"{engine}/ready", raise_for_status=True):
                     self._healthy.add(engine)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 self._healthy.discard(engine)
             await asyncio.sleep(HEALTH_SECONDS)
 

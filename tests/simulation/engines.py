@@ -1,7 +1,5 @@
 """What the simulated engines cost, and what they are really doing, whatever infctl believes."""
 
-from __future__ import annotations
-
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import EndpointRecord

@@ -1,7 +1,5 @@
 """The same engines under infctl, or behind a plain balancer as the control. Both run simulated or on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """One GPU for each simulated host. The daemon reads its kernel log as usual; NVML and the compute check are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

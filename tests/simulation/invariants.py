@@ -1,7 +1,5 @@
 """Checks the invariants of `PrefillQueue` after each of its steps. Clients may never notice a leaked slot."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterator

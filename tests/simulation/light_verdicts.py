@@ -1,7 +1,5 @@
 """More scenarios like those of `verdicts.py`, under a load that costs less CPU."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Runs each test that is marked `simulated` in a simulation of its own, unless it shares a fixture with others."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 import warnings
@@ -52,7 +50,7 @@ def _simulate(items: list) -> list[list[pytest.TestReport]]:
         config.pluginmanager.unregister(name="capturemanager")  # it would replace every process's sys.stdout
         config._tmp_path_factory._basetemp = Path(folder)  # all simulations log the same times
         warnings.simplefilter("ignore")  # as in the programs that now share this interpreter
-        return list(map(run_test, items, [*items[1:], first.session]))  # the session's fixtures stay
+        return list(map(run_test, items, [*items[1:], first.session], strict=True))  # the session's fixtures stay
 
     def restore(data: dict) -> pytest.TestReport:
         return config.hook.pytest_report_from_serializable(config=config, data=data)

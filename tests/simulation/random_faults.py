@@ -1,7 +1,5 @@
 """The soak in virtual time: its clients and verdict, with default timers, loads of minutes, and more kinds of fault."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Run the whole cluster in virtual time: through random faults, or through a scenario beside the control."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

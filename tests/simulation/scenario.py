@@ -1,7 +1,5 @@
 """Runs given clients through given faults, under infctl or the control, and reports what they got done."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import statistics

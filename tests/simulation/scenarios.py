@@ -1,7 +1,5 @@
 """The scenarios that `make simulate ARGS='--scenario NAME'` and the tests run."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -3,8 +3,6 @@
 Each is named after its number of replicas, as in `make simulate ARGS='--scenario poison-resent-2'`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Reduces a response of any API to what must not depend on faults, or on how its tokens were split into events."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The soak's clients. They compare each answer with the one from before the faults, and note its errors and pauses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,10 +1,7 @@
 """The soak's cluster: the drills' local cluster with three nodes, two gateways and eight pools."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-import glob
 import hashlib
 import json
 import os
@@ -73,11 +70,6 @@ async def wait_for(
     raise TimeoutError(f"not within {seconds:g} s: {description}")
 
 
-def find_paths(folder: Path, pattern: str) -> list[Path]:
-    """Search a tree that a daemon is changing. `Path.rglob` of Python 3.11 fails if a subfolder is deleted."""
-    return [folder / name for name in glob.glob(f"**/{pattern}", root_dir=folder, recursive=True, include_hidden=True)]
-
-
 class SoakCluster:
     """`urls` has the gateways that a load balancer would use: neither killed nor drained ones."""
 
@@ -132,7 +124,7 @@ class SoakCluster:
 
     def search_engine_logs(self, pool: str, message: str, nodes: Sequence[str] = NODES) -> set[str]:
         """Return the pool's launches whose engine has logged this."""
-        logs = [path for node in nodes for path in find_paths(self.state_dir(node), f"{pool}-*.log")]
+        logs = [path for node in nodes for path in self.state_dir(node).rglob(f"{pool}-*.log")]
         launches = set()
         for path in logs:
             with contextlib.suppress(FileNotFoundError):  # a daemon keeps only the latest logs

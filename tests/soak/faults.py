@@ -3,8 +3,6 @@
 Faults overlap freely, except that those of one daemon, one gateway, one store or a whole pool take turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Sequence

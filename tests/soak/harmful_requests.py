@@ -1,7 +1,5 @@
 """The faults that clients cause: a prompt that crashes engines, and more load than the engines survive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Gathers the evidence for a verdict, from the engines' processes and the gateways' logs, and judges each request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Watches the services for crashes and growing memory, and finds what is left over at the end of a soak."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -20,7 +18,7 @@ from infctl.ports.store import KeyValue
 from infctl.store.codec import decode
 from infctl.store.records.cluster import StreamRecord
 from infctl.view.describe.context import TERMINAL
-from tests.soak.cluster import SoakCluster, find_paths
+from tests.soak.cluster import SoakCluster
 from tests.soak.report import Report
 from tests.soak.schedule import DAEMON_KILLS, LONGEST_SECONDS, Kind
 from tests.soak.settings import GATEWAYS, NODES, POOLS, SLEEPING_POOLS
@@ -185,9 +183,9 @@ class LeakCheck:
         """Find whatever is named after a group or a launch, except the logs, and unfinished downloads."""
         cluster = self._cluster
         folders = [folder for node in NODES for folder in (cluster.state_dir(node), cluster.run_dir(node))]
-        paths = [path for folder in folders for path in find_paths(folder, "*")]
+        paths = [path for folder in folders for path in folder.rglob("*")]
         paths = [path for path in paths if path.name.lstrip(".").startswith((*POOLS, *SLEEPING_POOLS))]
-        paths += find_paths(cluster.folder / "hub", "*.incomplete")
+        paths += (cluster.folder / "hub").rglob("*.incomplete")
         return [f"file {path}" for path in paths if path.suffix != ".log"]
 
     def _count_open_files(self, name: str) -> int:

@@ -1,7 +1,5 @@
 """The faults that are an operator's commands: drains, rollouts and scaling."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """How long a request may pause, and a pool be down, beyond the faults that held it up. No I/O."""
 
-from __future__ import annotations
-
 from tests.soak.schedule import DAEMON_FAULTS, ETCD_OUTAGES, GATEWAY_FAULTS, STALLS, Kind
 from tests.soak.timeline import Action, Exchange, Span, Timeline
 

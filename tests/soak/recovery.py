@@ -1,7 +1,5 @@
 """Checks that the cluster becomes whole again by itself once the faults have ended."""
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl.domain.errors import StoreError

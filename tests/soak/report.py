@@ -1,7 +1,5 @@
 """What has happened in a soak. Each line is written at once to `soak.log`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Run all APIs on three nodes and two gateways while faults overlap at random, and check every answer."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools
@@ -253,7 +251,7 @@ def main() -> int:
 
     try:
         return 1 if asyncio.run(run_until_terminated()) else 0
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         return 130
 
 

@@ -1,17 +1,12 @@
 """The soak's faults and their times. A seed gives the same schedule each time, and a longer run only extends it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TypeVar
 
 from infctl.client.local.plan import Engine
 from tests.soak.settings import RequestStore, Settings
-
-T = TypeVar("T")
 
 ROUND_SECONDS = 240.0
 SHORTEST_SECONDS = 2.0
@@ -78,7 +73,7 @@ class Fault:
     seconds: float
     choice: int
 
-    def choose(self, targets: Sequence[T]) -> T:
+    def choose[T](self, targets: Sequence[T]) -> T:
         return targets[self.choice % len(targets)]
 
     def __str__(self) -> str:

@@ -1,7 +1,5 @@
 """What can differ between two soaks, and the names that all of them use."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 

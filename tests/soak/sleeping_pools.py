@@ -1,7 +1,5 @@
 """Asks the sleeping pools in turn, without retries, so that nearly every request swaps two models."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """What happened to the cluster and to each request, in seconds of the run. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable

@@ -3,8 +3,6 @@
 When a soak fails, fix the product. Do not write a sentence into the manual in order to quote it here.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

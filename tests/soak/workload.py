@@ -5,8 +5,6 @@ p99), and reasoning generates 30,000. Prompts keep these proportions, and two ha
 only one right answer.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Valkey's credentials come from its `env`.
 Patterns are regular expressions, searched in a finding's line: `BAD pools: pool/tiny does not serve: ... (the hint)`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

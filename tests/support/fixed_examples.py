@@ -1,7 +1,5 @@
 """Hypothesis settings under which every run of a test draws the same examples, however slow the machine is."""
 
-from __future__ import annotations
-
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 

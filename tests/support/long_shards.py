@@ -1,7 +1,5 @@
 """Runs `make test-long` in named shards. Split a shard that takes more than 20 minutes on two cores."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

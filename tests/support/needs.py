@@ -1,7 +1,5 @@
 """Skip a test when the machine lacks something that it needs. In CI, fail it instead."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the dashboard headless and sends it keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Fixed records of a cluster with several faults, and a feed that shows them at a fixed time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from dataclasses import replace
@@ -240,6 +238,6 @@ class FakeFeed:
         self.last = replace(self.last, **{"changed": frozenset(), **changes})  # type: ignore[arg-type]
         self._next.put_nowait(self.last)
 
-    async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
+    async def updates(self) -> AsyncGenerator[FeedUpdate]:
         while True:
             yield await self._next.get()

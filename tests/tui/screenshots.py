@@ -1,7 +1,5 @@
 """Screenshots of the dashboard, for golden tests and the docs."""
 
-from __future__ import annotations
-
 import html
 import os
 import re

@@ -1,7 +1,5 @@
 """The dashboard on a live cluster of simulated engines: faults, actions and etcd outages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Dashboard key bindings: views, details, filters, sorting, marks and disabled actions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 import pytest
@@ -40,7 +38,7 @@ async def test_views_by_number_and_by_name() -> None:
 class _Broken(FakeFeed):
     """A feed with a bug in it: after the first picture."""
 
-    async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
+    async def updates(self) -> AsyncGenerator[FeedUpdate]:
         async for update in super().updates():
             yield update
             raise ZeroDivisionError("a bug")

@@ -1,7 +1,5 @@
 """Golden screenshots of the dashboard. Most of them appear in the docs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The dashboard in tmux: rendering, keys, and restoring the terminal on exit."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Hypothesis draws the same examples on every run, unless INFCTL_HYPOTHESIS is `search`."""
 
-from __future__ import annotations
-
 import os
 
 from hypothesis import settings

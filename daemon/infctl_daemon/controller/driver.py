@@ -4,8 +4,6 @@ Invariants: every plan is made from a whole snapshot, in a thread; its memory do
 plans the loop rests for longer than it planned, so that it never takes over the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

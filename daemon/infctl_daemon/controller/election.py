@@ -4,8 +4,6 @@ Invariants: a leader's write succeeds only while the key is as that leader last 
 and hold no lease; the key is released as soon as a leader stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -4,14 +4,12 @@ Invariants: a pool with an unreadable record that bears on it is left alone; a g
 earlier group of its name; no group is placed on a daemon of 0.1.0, which ignores parts of a template.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -30,14 +28,13 @@ from infctl_daemon.controller.snapshot import Snapshot
 from infctl_daemon.controller.weights import WeightFinder
 from infctl_daemon.engine.argv import uses_gpus
 
-T = TypeVar("T")
 _SUMMED_FIELDS = ("streams", "tokens", "waiting", "attempts", "failures", "unpaired", "prompt_tokens", "cached_tokens",
            "just_sent", "served", "probes")  # fmt: skip
 _AVERAGED_FIELDS = ("kv_usage", "ttft_ms", "itl_ms", "prefill_tokens_per_s")
 _REPLICA_NAME = re.compile(r"(.+?)(-prefill|-decode)?-\d+")
 
 
-def convert(value: object, kind: type[T]) -> T:
+def convert[T](value: object, kind: type[T]) -> T:
     """Translate between a record and the planner's type that mirrors it."""
     return msgspec.convert(value, kind, from_attributes=True)
 

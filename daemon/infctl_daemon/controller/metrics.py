@@ -1,7 +1,5 @@
 """The controller's metric definitions. Every node daemon exports them."""
 
-from __future__ import annotations
-
 from infctl_daemon.runtime.metrics import Catalogue
 
 CONTROLLER_METRICS = Catalogue("infctl_controller_")

@@ -5,8 +5,6 @@ or a gap in a watch, everything starts again from a new listing (R5). The planne
 upgrade may have replaced its files by the time this daemon leads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 

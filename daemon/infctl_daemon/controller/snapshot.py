@@ -4,8 +4,6 @@ Invariants: a snapshot is listed after the previous write, so it includes that w
 again and save transferring values; an unreadable record is named in `unreadable`, never taken for absent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping

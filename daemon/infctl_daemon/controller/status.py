@@ -1,7 +1,5 @@
 """Completes the planner's pool statuses for the store, and describes their changes as events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Reads from the nodes' reports where the pools' weights and images are, and says what nodes should look for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from infctl.domain.engine.hub import Repo, describe_lack_of_room, repo_of

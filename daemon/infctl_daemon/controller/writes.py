@@ -4,8 +4,6 @@ Invariants: an action and its event are one transaction; it applies only if the 
 pool, the group and the nodes that it was decided on are as in the snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -5,8 +5,6 @@ rest again after the known token, so that a near tie hides no damage behind it. 
 probabilities and many tokens differ, sampling shows whether they are likely.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping

@@ -5,8 +5,6 @@ environment is inherited; flags that infctl sets, or that break recovery, are re
 sees only its group's GPUs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -8,8 +8,6 @@ A prefill worker generates one token, which is compared within its role. A decod
 it only has to respond. Templates that differ in their arithmetic, such as the dtype, each have their own answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

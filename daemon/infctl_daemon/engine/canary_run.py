@@ -4,14 +4,12 @@ The requests neither read nor fill any cache. No client has their salt, and SGLa
 carries its marker for "no peer", on a unified worker too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.group.near_tie import is_degenerate
@@ -19,8 +17,6 @@ from infctl_daemon.engine.answer_check import SCORE_FIELDS, TokenIds, TopLogprob
 from infctl_daemon.engine.client import ALONE, SHED, EngineClient, GenerateResult
 
 WRONG_REVISION = "WrongRevision"
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -112,7 +108,7 @@ class CanaryRun:
         return result
 
 
-async def _gather(calls: Iterable[Awaitable[T]]) -> list[T | BaseException]:
+async def _gather[T](calls: Iterable[Awaitable[T]]) -> list[T | BaseException]:
     """Ask the ranks at once: under DP attention they step together, so that costs no more than asking one."""
     return await asyncio.gather(*calls, return_exceptions=True)
 

@@ -4,8 +4,6 @@ Each replay has a result that no model gives unless the state was restored. The 
 serve without it: a failure or a timeout only shortens the list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -188,7 +186,7 @@ async def prove(
                     proved.append(name)
                 if name == FRAMES and not proved and problems[0].endswith(_NO_RECEIPT):
                     return [], _NOT_LOADED
-    except (TimeoutError, NotReady):
+    except TimeoutError, NotReady:
         problems.append(_UNFINISHED)
         with contextlib.suppress(NotReady):
             await engine.abort(probes.prefix)

@@ -6,8 +6,6 @@ Probes use only cheap routes: the HTTP process serves `/ready` and `/model_info`
 memory. `/server_info` blocks forever on a stuck scheduler, so it is never used as a probe.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -101,7 +99,7 @@ class EngineClient:
         status, raw = await self._exchange(method, path, timeout, body, fresh=fresh)
         try:
             return status, msgspec.json.decode(raw)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return status, None
 
     async def _exchange(

@@ -5,8 +5,6 @@ host. Small models are hashed whole. Of large ones a few kilobytes of every tens
 hundreds of gigabytes. Changing any constant here changes the revisions that operators have pinned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -86,7 +84,7 @@ def _tensor_spans(fd: int, size: int) -> list[Span]:
         return []
     try:
         entries = msgspec.json.decode(_read(fd, 8, length), type=dict[str, _Entry | None])
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return []
     data_start = 8 + length
     points = {size}

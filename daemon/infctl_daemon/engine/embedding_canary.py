@@ -3,8 +3,6 @@
 They are kept in thousandths, so that groups vote on them and store them as they do token ids.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

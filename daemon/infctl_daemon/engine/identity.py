@@ -3,8 +3,6 @@
 Two groups with the same revision and tokenizer digest may continue each other's streams, so a missing file is an error.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -4,8 +4,6 @@ Every revision has its own answer, so a model and its fine-tune can share a pool
 both sides of a rollout keep theirs. Unknown fields are preserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Decides whether a launch publishes KV events to its daemon, and gives the flag and the sockets for that."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Decides whether a launch can use its pool's KV store, and gives the identity of its KV and the engine's flags."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Puts the plugin `infctl_engine` on an engine's path, without installing anything into the engine's environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from importlib import resources

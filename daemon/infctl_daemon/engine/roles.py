@@ -4,8 +4,6 @@ The exit of the main process or of any serving process ends the launch (R2). Hel
 child has its parent's title between fork and exec, and does not count as serving then. A rank's children never do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _PREFIXES = ("sglang::", "sim::")

@@ -5,8 +5,6 @@ certificate that gateways would reject never reaches an engine. An expired one s
 and the daemon still reaches its engines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Finds the version and the features of SGLang in a group's interpreter, without importing it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Warm-up must not cost a group that would serve without it. A refused request is 
 failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

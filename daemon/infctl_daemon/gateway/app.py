@@ -1,7 +1,5 @@
 """The life of a gateway: its ports open, its background tasks run, and it hands over or stops."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """`infctl-gateway check-config [FILE]`: reports every problem in the settings, or each value in use."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -126,7 +124,7 @@ def _check_dates(checked: CheckedSettings[GatewayConfig], now: datetime) -> list
             continue
         try:
             begins, ends = validity(path.read_text("ascii", "replace"))
-        except (OSError, ValueError):  # `check` reports it
+        except OSError, ValueError:  # `check` reports it
             continue
         if now >= ends:
             problems.append(f"{key}: {path} expired at {ends:%Y-%m-%d %H:%M} UTC (renew it)")

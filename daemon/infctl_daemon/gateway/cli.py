@@ -1,7 +1,5 @@
 """The gateway's command line, and the settings derived from flags, environment and configuration file."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Authentication and TLS settings from flags and the configuration file."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tracing settings from flags, environment and configuration file. Tracing is off without an endpoint."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from dataclasses import dataclass

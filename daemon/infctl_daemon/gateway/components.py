@@ -1,7 +1,5 @@
 """Builds every object of a gateway, lowest layer first, and connects them."""
 
-from __future__ import annotations
-
 import dataclasses
 import ssl
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What every part of a gateway shares: its identity, timers, clock and counters."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

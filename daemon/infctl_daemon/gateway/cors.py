@@ -1,7 +1,5 @@
 """Cross-origin requests from browsers. No origin is allowed unless `corsOrigins` names it."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from infctl.domain.request.events import ErrorType

@@ -1,7 +1,5 @@
 """Client errors (docs/clients/errors.md): one format, a stable type, and whether a retry can help."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any
@@ -98,7 +96,7 @@ def engine_message(raw: bytes) -> str:
     """Extract a one-line message from an engine's error body, without paths or source code."""
     try:
         body = _object_decoder.decode(raw)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return first_line(raw.decode("utf-8", "replace"))
     error = body.get("error")
     message = error.get("message") if isinstance(error, dict) else body.get("message") or error
@@ -159,7 +157,7 @@ async def typed_errors(request: web.Request, handler: Callable[[web.Request], An
         refusal = ClientError(ErrorType.INVALID_REQUEST, error.reason, status=error.status)
         refusal.headers = {"allow": error.headers["Allow"]} if error.status == 405 else {}
         return error_response(request, refusal)
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         raise
     except Exception:
         log.exception("request.failed", path=request.path)

@@ -6,22 +6,17 @@ refused or dropped from the accept queue; a successor that exits before `Take` c
 different releases, so fields may only be added, with defaults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import structlog
 
 from infctl.domain.errors import Conflict
-
-T = TypeVar("T")
 
 REPLY_TIMEOUT = 15.0
 TAKE_TIMEOUT = 120.0  # seconds; longer than a successor needs to start
@@ -73,7 +68,7 @@ class Predecessor:
             with shorten_path(path) as name:
                 connection.connect(name)
             return cls(connection, *await _receive(connection, Offer, REPLY_TIMEOUT))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             pass
         except FAILURES as error:
             log.warning("handover.failed", socket=str(path), why=str(error) or "the running gateway did not respond")
@@ -197,7 +192,7 @@ async def wait_readable(sock: socket.socket) -> None:
         loop.remove_reader(sock.fileno())
 
 
-async def _receive(connection: socket.socket, kind: type[T], seconds: float) -> tuple[T, list[socket.socket]]:
+async def _receive[T](connection: socket.socket, kind: type[T], seconds: float) -> tuple[T, list[socket.socket]]:
     """Return the next message and the sockets that came with it. Raises FAILURES."""
     async with asyncio.timeout(seconds):
         await wait_readable(connection)

@@ -4,8 +4,6 @@ New connections wait in the socket's backlog meanwhile. Invariant: systemd keeps
 served on it, so a successor that fails to start closes it, and nobody waits for ever.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

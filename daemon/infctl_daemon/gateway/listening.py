@@ -1,7 +1,5 @@
 """The log lines of a gateway that has opened its ports, whether as one process or as a supervisor of workers."""
 
-from __future__ import annotations
-
 import structlog
 
 from infctl.config.host_address import only_this_host

@@ -6,8 +6,6 @@ SIGTERM and SIGINT start a graceful shutdown, and SIGHUP reloads the settings th
 process that is replaced by a new one finishes its streams and exits (`handover`).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The gateway's metric definitions. docs/reference/metrics.md is generated from them."""
 
-from __future__ import annotations
-
 from infctl.domain.causes import Cause, Kind
 from infctl.domain.model import Contract, EndpointState
 from infctl.domain.request.events import Break, ErrorType

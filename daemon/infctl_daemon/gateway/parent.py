@@ -5,8 +5,6 @@ which the unit sends for a restart, its parent exits at once. Other signals are 
 child. SIGWINCH is ignored by default, so the unit also works with a release that does not know it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

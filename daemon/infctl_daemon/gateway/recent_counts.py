@@ -1,16 +1,12 @@
 """Counts the events of a recent period by name, such as a launch's failed attempts."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
-from typing import Generic, TypeVar
 
 WINDOW = 60.0  # seconds; reports show rates per minute
 STEPS = 12  # parts of the window whose counts expire together
-Name = TypeVar("Name")
 
 
-class RecentCounts(Generic[Name]):
+class RecentCounts[Name]:
     """Events of the last `window` seconds. Times are monotonic seconds."""
 
     def __init__(self, window: float = WINDOW) -> None:

@@ -1,7 +1,5 @@
 """Runs a gateway, or the supervisor of its workers, until it is told to stop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -4,8 +4,6 @@ Tokens that clients have seen are written to etcd before the clients are told to
 record stays open, so the next gateway can take it over at once. Streams that cannot be resumed end with a typed error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from itertools import compress

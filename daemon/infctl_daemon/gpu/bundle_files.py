@@ -1,7 +1,5 @@
 """Builds the files of an incident bundle, each bounded in size and redacted."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

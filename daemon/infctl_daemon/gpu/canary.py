@@ -6,8 +6,6 @@ device error. A wrong result is bad, as are a timeout, a crash and invalid outpu
 deadline starts when torch is imported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -194,7 +192,7 @@ def _parse(out: bytes) -> tuple[dict[str, Any], str]:
     for line in out.decode(errors="replace").splitlines():
         try:
             message = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if not isinstance(message, dict):
             continue

@@ -4,8 +4,6 @@ It changes nothing. Each check has its own deadline, and one that cannot run rep
 any check is bad, else 0.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

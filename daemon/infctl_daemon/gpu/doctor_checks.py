@@ -3,8 +3,6 @@
 An unsupported field is unknown, never bad. So is throttling, because one sample cannot show that it persists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ They cannot block on a hung process: they read only its `stat` and the names of 
 need a lock that a process in state D may hold.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -4,8 +4,6 @@ A logged fault may be over. A line that calls for a reset or worse is bad, unles
 then it is unknown, and left to the operator.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Takes one NVML sample for the doctor in a child process, so that a hung driver costs only a timeout."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -59,6 +57,6 @@ def read(out: bytes) -> NodeSample | None:
                 return msgspec.convert(line["sample"], NodeSample)
             if line["kind"] == "init" and line["error"]:
                 return NodeSample(time.time(), error=int(line["error"]), error_text=str(line.get("text", ""))[:300])
-        except (msgspec.MsgspecError, ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        except msgspec.MsgspecError, ValueError, TypeError, KeyError, AttributeError, RecursionError:
             continue  # ignore invalid lines
     return None

@@ -4,8 +4,6 @@ Invariants: a bundle is written atomically and is at most 10 MiB; at most 50 bun
 oldest; an id cannot escape the directory; other files are skipped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -127,7 +125,7 @@ def _read_metadata(path: Path) -> dict[str, Any] | None:
             if content is None or member is None or member.size > _MAX_METADATA_BYTES:
                 return None
             return msgspec.json.decode(content.read(_MAX_METADATA_BYTES), type=dict[str, Any])
-    except (OSError, EOFError, ValueError, tarfile.TarError, zlib.error, msgspec.MsgspecError):
+    except OSError, EOFError, ValueError, tarfile.TarError, zlib.error, msgspec.MsgspecError:
         return None
 
 

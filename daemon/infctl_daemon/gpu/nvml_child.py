@@ -5,8 +5,6 @@ and reads commands from stdin. It exits as soon as stdin closes, even during a c
 error that needs a new init, the child reports it and exits.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Lists accelerators on the PCI bus, independently of the driver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,7 +41,7 @@ def _devices(root: Path) -> Iterator[tuple[str, str, str]]:
     for device in devices:
         try:
             vendor, kind = ((device / name).read_text().strip() for name in ("vendor", "class"))
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             continue
         if pci := normal_pci(device.name):
             yield pci, vendor, kind

@@ -3,8 +3,6 @@
 Persistence mode keeps a GPU open, so it is disabled for the reset and restored afterwards, whatever the result.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -5,8 +5,6 @@ unreaped, so the group id cannot have been reused. Survivors (state D) are repor
 limit is read and discarded, so the process never blocks on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -202,7 +200,7 @@ class _Child:
     async def wait(self, seconds: float) -> bool:
         """Wait up to `seconds` and return whether it exited."""
         try:
-            async with asyncio.timeout(seconds):  # `wait_for` of Python 3.11 can swallow a cancellation
+            async with asyncio.timeout(seconds):
                 await self._ended.wait()
         except TimeoutError:
             return False

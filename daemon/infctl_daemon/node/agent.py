@@ -4,8 +4,6 @@ Invariants: each group has one loop for the rest of the daemon's run; an unreach
 (R5); on shutdown, groups are stopped before the lease is revoked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass, field, replace

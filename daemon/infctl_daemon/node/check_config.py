@@ -1,7 +1,5 @@
 """`infctl-noded check-config [FILE]`: reports every problem in the settings, or prints the effective values."""
 
-from __future__ import annotations
-
 import argparse
 
 from infctl.config.daemons.node import NodeConfig

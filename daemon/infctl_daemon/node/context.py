@@ -1,7 +1,5 @@
 """State shared by all groups of a daemon: the store and its writers, directories, ports and the cluster snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine

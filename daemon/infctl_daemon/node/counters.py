@@ -1,7 +1,5 @@
 """Updates the node's counters and histograms from group state transitions."""
 
-from __future__ import annotations
-
 from infctl.domain.causes import parse_cause
 from infctl.domain.group import events as ev
 from infctl.domain.group import health_events as health

@@ -4,8 +4,6 @@ The plan comes from the daemon's own state machines. Nothing is locked, written,
 beside a daemon. Exit codes: 0 nothing to do, 1 actions pending, 3 store unreachable.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The `--once` plan for this node's members of launches that other nodes own."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field

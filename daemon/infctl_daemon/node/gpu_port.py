@@ -1,7 +1,5 @@
 """The interface through which the rest of the daemon uses GPU monitoring, and a no-op implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Invariants: the daemon takes no lease and obeys no spec before the check has pas
 can see a launch that was written back; a repair that is interrupted is repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field
@@ -14,7 +12,7 @@ import msgspec
 
 from infctl.domain.errors import StoreError, StoreUnavailable
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put
-from infctl.store.codec import BadRecord, R, Record, decode, encode
+from infctl.store.codec import BadRecord, Record, decode, encode
 from infctl.store.fault_notice import withdrawal_ops
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, LaunchRecord
@@ -122,7 +120,7 @@ class RepairPlan:
     transactions: list[list[Op]] = field(default_factory=list)
     differences: list[str] = field(default_factory=list)
 
-    def _get(self, kind: type[R], key: str) -> R | None:
+    def _get[R: Record](self, kind: type[R], key: str) -> R | None:
         return _decode(kind, self.stored.get(key))
 
     def add_all(self, states: list[GroupState], running: list[GroupState]) -> None:
@@ -224,12 +222,12 @@ def _is_running(state: GroupState) -> bool:
     try:
         check_living(state)
         msgspec.convert(state.spec, GroupSpec)
-    except (AdoptionFailed, msgspec.ValidationError):
+    except AdoptionFailed, msgspec.ValidationError:
         return False
     return state.unfinished
 
 
-def _decode(kind: type[R], kv: KeyValue | None) -> R | None:
+def _decode[R: Record](kind: type[R], kv: KeyValue | None) -> R | None:
     with contextlib.suppress(BadRecord):
         return decode(kind, kv.value) if kv else None
     return None

@@ -4,8 +4,6 @@ Invariants: a hung mount holds one thread for each path on it, and never the eve
 daemon's exit. Messages name thresholds instead of readings, so the status is written only when a condition changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import asdict

@@ -4,8 +4,6 @@ Invariants: the first node that needs an image records its digest for the revisi
 that has that digest never asks a registry; a spec mounts only its model and what node.yaml allows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ A unit carries a digest of its text and is not overwritten after a manual edit, 
 configuration is never changed. Its user is created. Nothing is started; the next commands are printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json
@@ -196,7 +194,7 @@ def find_access_problem(gateway: bool) -> str:
 def create_user(sysusers: Path) -> bool:
     try:
         return subprocess.run(["systemd-sysusers", sysusers], timeout=30).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
 
 

@@ -4,8 +4,6 @@ When a group's owner changes, the old launch must release its resources before t
 a previous run holds the lock too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ SIGTERM or SIGINT stops the daemon and leaves the engines running for the next o
 first signal stops them gracefully and a second one kills them. SIGHUP reloads the configuration.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import faulthandler

@@ -1,7 +1,5 @@
 """The node daemon's metric definitions. The metrics reference page is generated from them."""
 
-from __future__ import annotations
-
 from infctl.domain.causes import Cause
 from infctl.domain.operations.drain import Result
 from infctl_daemon.runtime.metrics import Catalogue

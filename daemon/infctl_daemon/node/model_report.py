@@ -3,8 +3,6 @@
 Invariants: a hung mount holds up no other folder's report; the report of an idle node does not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 Invariant: what a pool needs is never removed, as far as the store shows just before the removal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The node daemon's flags, and the settings resolved from flags, environment and file."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 An undecodable record is logged once and changes nothing. Neither does a store outage (R5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from infctl.domain.causes import Cause

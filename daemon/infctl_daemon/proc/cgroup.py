@@ -4,8 +4,6 @@ The main process enters the cgroup before it executes the engine, so all descend
 cgroup, whose name identifies the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

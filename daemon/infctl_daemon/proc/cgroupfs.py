@@ -3,8 +3,6 @@
 Version 2 provides `cgroup.kill` (Linux 5.14) and `memory.events`; of version 1, only the process list is used.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -51,7 +49,7 @@ def pids(cgroup: Path) -> frozenset[int]:
     try:
         with open(f"{cgroup}/cgroup.procs", "rb", buffering=0) as members:
             return frozenset(map(int, members.read().split())) - {0}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return frozenset()
 
 
@@ -69,7 +67,7 @@ def oom_kills(cgroup: Path) -> int:
     try:
         events = dict(line.split() for line in (cgroup / "memory.events").read_text().splitlines())
         return int(events.get("oom_kill", 0))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

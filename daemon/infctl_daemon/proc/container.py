@@ -4,8 +4,6 @@ Invariants for all kinds: the processes survive any exit of the daemon; a later 
 name; no process outside it is ever signalled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ A driver is tested with a small launch, which must be listed, killed and removed
 drivers are kept for the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The unprivileged account that engines run as, if the daemon is given one (`engineUser`)."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import stat

@@ -3,8 +3,6 @@
 The request holds the engine's environment, so it is a private, short-lived file that is always removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Stores an exit record for each of a group's last ten launches. Each record is one file, written atomically."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Checks what any launch needs of its host, for the node daemon and for `infctl node doctor`. All of them may block."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ Only processes in the container, recorded by pid and start time, or descended fr
 process that cannot die (state D) is reported with its kernel stack, and the caller decides whether to wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

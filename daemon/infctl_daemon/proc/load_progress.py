@@ -3,8 +3,6 @@
 The ranks' own CPU time is no sign of progress, because a rank that waits in NCCL spins. Neither is a growing log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ part. Where holes are unsupported, the file is truncated and its tail rewritten,
 use is at most `KEEP_BYTES + SLACK_BYTES` plus one second of output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

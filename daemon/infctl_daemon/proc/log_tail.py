@@ -1,7 +1,5 @@
 """Reads the tail of an engine's log file, with bounded memory."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

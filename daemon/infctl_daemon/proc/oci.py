@@ -7,8 +7,6 @@ Invariants: a container has a folder in the state directory from before it is cr
 container without such a folder is ever named in a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Builds the arguments of `podman run` and `docker run`."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Mapping, Sequence

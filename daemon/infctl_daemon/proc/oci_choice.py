@@ -1,7 +1,5 @@
 """Chooses between podman and Docker on a host that has both."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from functools import cache
@@ -23,7 +21,7 @@ def choose_runtime(root: Path = Path("/")) -> str:
     try:
         files = [file.read_bytes() for folder in _CDI_FOLDERS for file in (root / folder).glob("*") if file.is_file()]
         podman = _parse_version(subprocess.check_output(["podman", "--version"], timeout=_VERSION_DEADLINE))
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "docker"
     for content in files:
         cdi = _parse_version(content.partition(b"cdiVersion")[2])

@@ -4,8 +4,6 @@ The count includes other processes in the cgroup, so it is taken relative to the
 together with signal 9. Read errors count as no evidence.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -53,6 +51,6 @@ def _read_count(file: Path) -> int | None:
             name, _, value = line.partition(" ")
             if name == "oom_kill":
                 return int(value)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None

@@ -4,8 +4,6 @@ An engine binds its port only after loading. Until then, an abstract Unix socket
 on this host. Engines without a live daemon are found by their command line (`procfs.promised_ports`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -4,8 +4,6 @@ A process is always identified by pid and start time, because pids are reused. O
 treated as absent.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re
@@ -108,7 +106,7 @@ def exit_status(fd: int) -> int | None:
     try:
         fields = os.pread(fd, 1024, 0).rpartition(b")")[2].split()
         status = int(fields[49])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return None
     # 0 can also mean no permission or, before it is a zombie, not yet set
     if not status and not (fields[0] == b"Z" and os.geteuid() == 0):
@@ -121,7 +119,7 @@ def size(fd: int) -> tuple[int, int]:
     try:
         fields = os.pread(fd, 1024, 0).rpartition(b")")[2].split(None, 23)
         return int(fields[17]), int(fields[21]) * _PAGE
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0, 0
 
 

@@ -3,8 +3,6 @@
 A process that leaves the session is found through its parent. One that loses both between two scans is missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from typing import Final, Literal

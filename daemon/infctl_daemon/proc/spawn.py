@@ -3,8 +3,6 @@
 The engine must outlive the daemon, so there is no pipe, parent-death signal or shared session.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping, Sequence

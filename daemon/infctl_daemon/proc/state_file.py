@@ -4,8 +4,6 @@ Each group has one file, replaced atomically. Its generation never decreases. Re
 the boot that started them.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path
@@ -163,7 +161,7 @@ class StateFile:
         """Read a group's state. An invalid file counts as empty; etcd still has the generation."""
         try:
             return msgspec.json.decode(self._path(group).read_bytes(), type=GroupState)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return GroupState(group=group)
 
     def write(self, state: GroupState) -> None:
@@ -182,7 +180,7 @@ class StateFile:
         """The stored node state, or defaults."""
         try:
             return msgspec.json.decode(self._node.read_bytes(), type=NodeState)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return NodeState()
 
     def save_lease(self, lease: int) -> None:

@@ -3,8 +3,6 @@
 A process in state D cannot be helped from outside. It runs no more code, but keeps what it has until it exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ depend on the daemon's unit; it never restarts by itself; it stays loaded after 
 world-readable properties contain neither arguments nor environment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -5,8 +5,6 @@ thread does that work, so at least one of two watched threads exits within milli
 6.9) and at least three threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

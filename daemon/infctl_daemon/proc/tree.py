@@ -8,8 +8,6 @@ watched or killed; no process gets SIGKILL twice. Scans for new processes, in th
 frequent while the engine loads and slow afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -309,7 +307,7 @@ class ProcessTree:
             process.killed = True
         try:
             pidfd_send_signal(process.fd, number)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             return False
         return True
 

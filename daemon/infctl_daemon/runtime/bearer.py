@@ -3,8 +3,6 @@
 The token file is reloaded when it changes. An invalid file is logged once, and the previous tokens stay in effect.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

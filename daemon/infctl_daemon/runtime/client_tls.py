@@ -1,7 +1,5 @@
 """Client-side TLS: the trusted CA and the client certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

@@ -4,8 +4,6 @@ A connection over the limit gets a 503 and is closed. One that sends no request 
 kernel ends one whose client stops reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Terminal output of the daemons' commands: results on stdout, errors with reason and hint on stderr."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Crash points for tests: the daemon kills itself with SIGKILL at the point that INFCTL_CRASH_AT names."""
 
-from __future__ import annotations
-
 import os
 import signal
 

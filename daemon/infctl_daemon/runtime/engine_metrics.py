@@ -3,8 +3,6 @@
 An engine that fails or is late is left out, and the others are served as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -105,5 +103,5 @@ async def _fetch(source: Source) -> tuple[int, bytes]:
     try:
         async with asyncio.timeout(TIMEOUT):
             return await source.fetch()
-    except (TimeoutError, NotReady):
+    except TimeoutError, NotReady:
         return 0, b""

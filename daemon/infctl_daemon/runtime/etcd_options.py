@@ -1,7 +1,5 @@
 """The etcd flags, environment variables and configuration keys that all daemons share."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ of our own and reports how many were dropped. Encoding yields to the event loop 
 token frame by more than one slice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

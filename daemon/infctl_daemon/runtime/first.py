@@ -4,8 +4,6 @@ Each TLS connection of a daemon has its own context, so aiohttp's default contex
 for a fifth of a gateway's start-up time.
 """
 
-from __future__ import annotations
-
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.memory import skip_ca_bundle
 

@@ -1,7 +1,5 @@
 """Tells this process's own trouble from a peer's, so that it is never held against an engine."""
 
-from __future__ import annotations
-
 import errno
 
 _LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)

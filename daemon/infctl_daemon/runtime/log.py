@@ -3,8 +3,6 @@
 Fields named like secrets are redacted here. Write errors are ignored, so a full disk cannot crash a daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Reduces a daemon's memory use and start-up time."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -4,8 +4,6 @@ A metric's name ends in its unit. Values are updated in the event loop, without 
 tracks are not stored here, but read at scrape time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

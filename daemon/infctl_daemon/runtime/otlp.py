@@ -4,8 +4,6 @@ Only this module imports opentelemetry, and only when tracing is enabled. The qu
 dropped. A collector outage is logged once. Certificates, headers and timeouts come from OTEL_EXPORTER_OTLP_*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,18 +1,13 @@
 """Runs a call that may hang on a mount, without holding the shared thread pool or the process's exit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def start_probe(probe: Callable[[], T | None], without_thread: T | None = None) -> asyncio.Future[T | None]:
+def start_probe[T](probe: Callable[[], T | None], without_thread: T | None = None) -> asyncio.Future[T | None]:
     """The result is None if the probe cannot read something, and `without_thread` if no thread can be started."""
     future: Future[T | None] = Future()
 

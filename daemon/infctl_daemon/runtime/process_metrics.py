@@ -1,7 +1,5 @@
 """Process metrics that every daemon exports."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ Enabled when `INFCTL_RECORD` names a directory. Tests replay the recording and m
 token frame is recorded, so use it for drills and tests, not in production.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from io import FileIO

@@ -4,12 +4,10 @@ Each changed key is handled by the rule with the longest matching prefix. A key 
 reported at every reload until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from infctl.adapters.sdnotify import Notifier
 from infctl.domain.errors import InfctlError
@@ -18,10 +16,8 @@ from infctl_daemon.runtime.log import Logger
 if TYPE_CHECKING:  # pydantic is slow to load, and a daemon without a file does not need it
     from infctl_daemon.runtime.settings import CheckedSettings
 
-C = TypeVar("C")
 
-
-class Reloader(Generic[C]):
+class Reloader[C]:
     """`read` returns the current settings; `initial` are those the daemon started with.
 
     A rule applies new settings, or raises InfctlError and changes nothing. A rule of None requires a restart.
@@ -97,7 +93,7 @@ class Reloader(Generic[C]):
         return max(matching, key=len, default="")
 
 
-def follow_sighup(reloader: Reloader[C] | None, log: Logger) -> asyncio.Task[None]:
+def follow_sighup[C](reloader: Reloader[C] | None, log: Logger) -> asyncio.Task[None]:
     """Reload on SIGHUP until the returned task is cancelled. Without a reloader, only log a warning."""
     loop = asyncio.get_running_loop()
     if reloader is None:

@@ -4,8 +4,6 @@ Invalid files change nothing: OpenSSL drops the old certificate before it checks
 validated separately. A removed CA stays trusted until a restart.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 

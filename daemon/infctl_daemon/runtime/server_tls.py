@@ -1,7 +1,5 @@
 """Server-side TLS: the listener's certificate and the CA of its clients."""
 
-from __future__ import annotations
-
 import ssl
 
 from infctl.ports.tls import TlsFiles

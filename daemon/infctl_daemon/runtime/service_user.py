@@ -1,7 +1,5 @@
 """The user that a systemd service runs as, so that root can try files with that user's permissions."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os
@@ -53,7 +51,7 @@ def find_service_user(unit: str) -> ServiceUser | None:
             *os.getgrouplist(account.pw_name, gid),
             *map(_find_group, settings.get("SupplementaryGroups", "").split()),
         ]
-    except (OSError, subprocess.TimeoutExpired, KeyError):
+    except OSError, subprocess.TimeoutExpired, KeyError:
         return None
     return ServiceUser(account.pw_name, account.pw_uid, gid, groups, settings.get("ExecStart", ""))
 

@@ -1,12 +1,9 @@
 """Validates a daemon's settings for `check-config` and SIGHUP: lists every problem, and the source of each value."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from infctl.config.daemons.effective import Value, of_part, overlaid
 from infctl.config.daemons.load import examine
@@ -16,12 +13,9 @@ from infctl.domain.errors import ConfigError, InfctlError
 from infctl_daemon.runtime.console import columns, print_err, print_out
 from infctl_daemon.runtime.etcd_options import etcd_values
 
-C = TypeVar("C", bound=Part)
-Config = TypeVar("Config")
-
 
 @dataclass(frozen=True, slots=True)
-class CheckedSettings(Generic[Config]):
+class CheckedSettings[Config]:
     """`config` is the file's content. Do not use it if there are `problems`."""
 
     file: str
@@ -34,7 +28,7 @@ class CheckedSettings(Generic[Config]):
         return {value.key: value.value for value in self.values}
 
 
-def check_settings(
+def check_settings[C: Part](
     kind: type[C],
     file: str,
     arguments: argparse.Namespace,
@@ -77,7 +71,7 @@ def check_settings(
     return CheckedSettings(file, base, values, problems)
 
 
-def _salvage_endpoints(kind: type[C], document: Document | None) -> C:
+def _salvage_endpoints[C: Part](kind: type[C], document: Document | None) -> C:
     """Salvage the endpoints from an invalid file, to avoid a spurious "no endpoint" error."""
     data = document.data if document is not None and isinstance(document.data, dict) else {}
     listed = data.get("endpoints")
@@ -85,7 +79,7 @@ def _salvage_endpoints(kind: type[C], document: Document | None) -> C:
     return kind.model_validate({"endpoints": endpoints or (["unknown"] if document is None else [])})
 
 
-def report(checked: CheckedSettings[C]) -> int:
+def report[C: Part](checked: CheckedSettings[C]) -> int:
     """Print the result of `check-config` and return its exit code."""
     if checked.problems:
         count = len(checked.problems)

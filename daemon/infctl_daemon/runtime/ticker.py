@@ -3,8 +3,6 @@
 On an idle daemon, waking the event loop costs more than most polls do, so all pollers wake together.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 _TOO_SOON = 0.001  # a timer may fire slightly early; do not return the same tick twice

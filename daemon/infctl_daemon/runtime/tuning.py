@@ -1,7 +1,5 @@
 """Tunes the file limit and the garbage collector for a process with thousands of connections."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

@@ -1,7 +1,5 @@
 """etcd calls for the doctor and operators; serving needs none of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.adapters.etcd.client import EtcdStore

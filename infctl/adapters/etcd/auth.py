@@ -1,7 +1,5 @@
 """The etcd user and role calls (RBAC) that `infctl auth init` and `infctl cluster` need."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.adapters.etcd.client import EtcdStore

@@ -4,8 +4,6 @@ Invariants: a recovered member is reconnected within about half a second (gRPC's
 two minutes); traffic never goes through an HTTP proxy; renewed certificates are loaded once the old ones are rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from datetime import UTC, datetime

@@ -8,8 +8,6 @@ Invariants:
   `StoreReplaced`, even once the new database has caught up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

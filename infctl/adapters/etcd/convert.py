@@ -1,7 +1,5 @@
 """Converts between the port's records and etcd's messages, including prefixes to key ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ RESOURCE_EXHAUSTED has two meanings. Anything unrecognised is `StoreUnavailable`
 (R5).
 """
 
-from __future__ import annotations
-
 from infctl.domain.errors import Compacted, LeaseLost, StoreDenied, StoreError, StoreFull, StoreUnavailable
 
 # Refusals of the request itself: the same request will be refused again, so they must not look like an outage.

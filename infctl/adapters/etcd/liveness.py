@@ -4,8 +4,6 @@ A single timer is re-armed only when it fires, so events cost nothing. Time in w
 count against the peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

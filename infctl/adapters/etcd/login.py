@@ -3,8 +3,6 @@
 The password never appears in a message or log. A call rejected for its token was not executed, so it is safe to retry.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from infctl.adapters.etcd.messages import message

@@ -8,8 +8,6 @@ Zero and empty fields must not be sent: etcd reads an empty `range_end` that *is
 member of etcd's `oneof` counts even if it is zero.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto

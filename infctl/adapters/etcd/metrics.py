@@ -1,7 +1,5 @@
 """Reads a member's version and size from its metrics page, for servers that reserve the `Status` call for root."""
 
-from __future__ import annotations
-
 import re
 import ssl
 
@@ -20,7 +18,7 @@ async def version_and_sizes(member: Member, timeout: float) -> tuple[str, list[i
     """Return the version, and the bytes of the file, in use and of the quota. What is not served is "" or 0."""
     try:
         page = await _fetch_page(member, timeout)
-    except (httpx.HTTPError, httpx.InvalidURL, OSError):
+    except httpx.HTTPError, httpx.InvalidURL, OSError:
         page = ""
     version = re.search(r'^etcd_server_version\{server_version="([^"]+)"', page, re.MULTILINE)
     sizes = [re.search(rf"^{name} (\d[\d.]*(?:e\+\d+)?)$", page, re.MULTILINE) for name in _SIZE_METRICS]

@@ -3,8 +3,6 @@
 The server says only "bad certificate", whether ours is expired, untrusted or missing, so its dates are checked here.
 """
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
@@ -42,7 +40,7 @@ def own_fault(files: TlsFiles, now: datetime) -> str:
         return "no client certificate is configured, but the server requires one"
     try:
         not_before, not_after = validity(files.cert.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     if now >= not_after:
         return f"our certificate {files.cert} expired at {not_after:%Y-%m-%d %H:%M} UTC"

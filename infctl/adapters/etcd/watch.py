@@ -12,8 +12,6 @@ Invariants:
 A separate task reads the stream, so cancelling a reader (a timeout around `anext`) is safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

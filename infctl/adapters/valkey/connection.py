@@ -3,8 +3,6 @@
 A command is never repeated after an unknown outcome: a second compare-and-swap would report that the first had failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -85,13 +83,7 @@ class Connection:
         """Raises RequestStoreUnavailable and StoreFull."""
         try:
             async with asyncio.timeout(seconds), nullcontext() if skips_queue else self._calls:
-                task = asyncio.current_task()
-                assert task is not None
-                cancellations = task.cancelling()
                 yield
-                # redis-py sends within `wait_for`, which in Python 3.11 drops a cancellation if the send has just ended
-                if task.cancelling() > cancellations:
-                    raise asyncio.CancelledError
         except exceptions.OutOfMemoryError:
             raise StoreFull(f"{self._url} is full", hint="raise its maxmemory") from None
         except TimeoutError:

@@ -4,8 +4,6 @@ A lease's id contains its TTL, so a put sets its key's expiry without reading th
 A lease whose shard is down counts as lost, so that its holder takes a new one before its keys on other shards expire.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import secrets

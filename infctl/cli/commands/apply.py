@@ -1,7 +1,5 @@
 """`infctl apply`: create or update pools, groups and the policy from YAML files."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`infctl auth`: manage certificates, etcd roles and the API keys of gateway clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """`infctl bump`: fence a group's current launch, even if its node daemon is down."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """`infctl cancel`: cancel running streams and verify that their engines dropped them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

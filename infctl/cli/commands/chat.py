@@ -1,7 +1,5 @@
 """`infctl chat`: a minimal streaming prompt for trying a pool."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import Annotated, Any

@@ -1,13 +1,11 @@
 """`infctl cluster`: set up hosts under systemd, and keep the cluster alive."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
@@ -39,8 +37,6 @@ from infctl.client.hosts.upgrade import upgrade as upgrade_host
 from infctl.config.host_address import in_url
 from infctl.domain.errors import Conflict, StoreUnavailable
 from infctl.domain.ids import check_name
-
-T = TypeVar("T")
 
 INIT = """Start a new cluster on this host.
 
@@ -122,7 +118,7 @@ def command() -> Any:
     )
 
 
-def _set_up(
+def _set_up[T](
     work: Callable[[setup.HostOptions], Awaitable[T]], options: setup.HostOptions, *, install_sglang: bool
 ) -> T:
     """SGLang comes after all checks, and before the host can be given a replica."""

@@ -1,7 +1,5 @@
 """`infctl cluster snapshot` and `restore`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`infctl cluster config`: show, compare and change the settings of all hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 

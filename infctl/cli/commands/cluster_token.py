@@ -1,7 +1,5 @@
 """`infctl cluster token`: make, list and revoke the tokens of `join` and `login`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """`infctl completion SHELL`: print a completion script. The candidates come from `cli.complete`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`infctl config`: list and switch contexts. Never contacts a cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer

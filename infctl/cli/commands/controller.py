@@ -1,7 +1,5 @@
 """`infctl controller`: show, pause or resume the controller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any

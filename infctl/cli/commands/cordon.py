@@ -1,7 +1,5 @@
 """`infctl cordon`: block new launches on a node."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

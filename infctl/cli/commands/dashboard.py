@@ -1,7 +1,5 @@
 """`infctl dashboard`: the interactive terminal dashboard."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """`infctl debug`: collect diagnostics for a bug report."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`infctl delete`: delete a group, pool, node, user or verdict."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`infctl demo`: show a stream surviving the loss of its worker."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

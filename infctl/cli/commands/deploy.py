@@ -1,7 +1,5 @@
 """`infctl deploy`: run a model in the current cluster, from an SGLang command line."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

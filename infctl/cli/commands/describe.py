@@ -1,7 +1,5 @@
 """`infctl describe`: show an object's state, recent events and suggested next steps."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any
 

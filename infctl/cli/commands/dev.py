@@ -1,7 +1,5 @@
 """`infctl dev`: run a local development cluster."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated, Any
 

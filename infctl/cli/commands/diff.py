@@ -1,7 +1,5 @@
 """`infctl diff`: show what `infctl apply` would change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any
 

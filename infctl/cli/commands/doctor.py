@@ -1,7 +1,5 @@
 """`infctl doctor`: diagnose cluster problems and suggest fixes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

@@ -1,7 +1,5 @@
 """`infctl drain`: let a group, a node or a gateway finish its streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable

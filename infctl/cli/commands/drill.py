@@ -1,7 +1,5 @@
 """`infctl drill`: inject a fault and verify the recovery guarantees."""
 
-from __future__ import annotations
-
 import secrets
 import signal
 import time

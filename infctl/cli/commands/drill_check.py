@@ -1,7 +1,5 @@
 """`infctl drill check`: run the existing checks and drills on a user's model, and write one report."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

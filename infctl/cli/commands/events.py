@@ -1,7 +1,5 @@
 """`infctl events`: show recent events or the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import Annotated, Any

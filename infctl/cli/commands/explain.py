@@ -1,7 +1,5 @@
 """`infctl explain`: explain an object's state from recorded facts."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any
 

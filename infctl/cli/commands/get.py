@@ -1,7 +1,5 @@
 """`infctl get`: list objects of one or more kinds from one snapshot."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`infctl gpu`: inspect GPUs and their events, and clear their findings."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """`infctl help TOPIC`: help pages that belong to no single command."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

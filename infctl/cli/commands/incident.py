@@ -1,7 +1,5 @@
 """`infctl incident`: list, show and export GPU incident bundles, and export a bundle for any other fault."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`infctl kv`: inspect, verify and clean the shared KV stores of pools."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Annotated, Any

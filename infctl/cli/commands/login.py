@@ -1,7 +1,5 @@
 """`infctl login`: get a context for a cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

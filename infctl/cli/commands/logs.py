@@ -1,7 +1,5 @@
 """`infctl logs`: print a group's engine log, fetched from its node daemon."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

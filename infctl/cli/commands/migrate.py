@@ -1,7 +1,5 @@
 """`infctl migrate`: move running streams to other groups without interrupting their clients."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

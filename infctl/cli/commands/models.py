@@ -1,7 +1,5 @@
 """`infctl models`: fetch weights ahead, and remove those that nothing needs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`infctl node`: diagnose the local host. Needs neither a cluster nor a daemon."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`infctl plan`: check whether running streams would survive the loss of groups or nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`infctl policy`: show or edit the cluster policy, which covers GPU fault handling and SLOs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -106,7 +104,7 @@ def _edit(current: CurrentPolicy, confirm_flags: ConfirmFlags, cluster_target: C
                 await write_policy(store, keys, current, edited, reason=reason)
 
         run_async(write())
-    except (InfctlError, typer.Abort, typer.Exit, KeyboardInterrupt):
+    except InfctlError, typer.Abort, typer.Exit, KeyboardInterrupt:
         io.err(f"your edits are saved in {file}")
         raise
     Path(file).unlink()

@@ -1,7 +1,5 @@
 """`infctl restart`: drain groups one at a time, and start a new launch of each."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

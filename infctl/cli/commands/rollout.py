@@ -1,7 +1,5 @@
 """`infctl rollout`: follow and control how a pool's groups are replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`infctl scale`: change the number of a pool's replicas."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

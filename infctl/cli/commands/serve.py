@@ -1,7 +1,5 @@
 """`infctl serve`: serve one model on this machine, from an SGLang command line."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`infctl slo`: compare the impact of faults on clients with the objectives."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

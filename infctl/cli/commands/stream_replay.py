@@ -1,7 +1,5 @@
 """`infctl streams export` and `replay`: verify that another group continues a stream with the same tokens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

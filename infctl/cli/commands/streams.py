@@ -1,7 +1,5 @@
 """`infctl streams`: list, inspect and follow individual streams."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import aclosing
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`infctl tools`: inspect the ledger of tool executions, and resolve unknown outcomes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any

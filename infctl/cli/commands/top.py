@@ -1,7 +1,5 @@
 """`infctl top`: show the current load on the cluster."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import aclosing
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`infctl uncordon`: allow new launches on a node again."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

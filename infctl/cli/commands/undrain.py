@@ -1,7 +1,5 @@
 """`infctl undrain`: cancel a drain, or restart what was drained."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

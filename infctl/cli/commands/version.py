@@ -1,7 +1,5 @@
 """`infctl version`. `cli.entry` answers the plain forms itself, before this module is imported."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`infctl wait`: block until objects meet a condition, for scripts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Annotated, Any
 

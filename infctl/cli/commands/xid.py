@@ -1,7 +1,5 @@
 """`infctl xid`: explain NVIDIA driver error codes. Needs neither a cluster nor a GPU."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """Machine-readable output: JSON, JSON Lines, YAML and addresses."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Prints where a model is served, and a request to try."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

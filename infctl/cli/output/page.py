@@ -1,7 +1,5 @@
 """Prints a `describe` page, word-wrapped on a terminal and unwrapped in a pipe."""
 
-from __future__ import annotations
-
 from infctl.cli import io
 from infctl.view.describe.page import Page
 from infctl.view.describe.render import page_lines

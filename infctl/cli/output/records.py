@@ -1,7 +1,5 @@
 """Prints flat records as a table, JSON or YAML."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 On a terminal, trailing columns that do not fit are dropped (never the first two), and a final text column is wrapped.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Sequence
 

@@ -3,14 +3,12 @@
 Invariant: a response is accepted only from the expected process, and every failure is a typed error.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import httpx
 import msgspec
@@ -24,8 +22,6 @@ from infctl.domain.tls_failure import TlsFailure, explain
 CONNECT_TIMEOUT_S = 3.0
 RESPONSE_TIMEOUT_S = 15.0
 MAX_BYTES = 16 << 20
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -43,7 +39,7 @@ class ReadApi:
     def address(self) -> str:
         return f"{self.KIND}/{self.name}"
 
-    async def fetch(self, path: str, kind: type[T], *, max_bytes: int = MAX_BYTES) -> T:
+    async def fetch[T](self, path: str, kind: type[T], *, max_bytes: int = MAX_BYTES) -> T:
         """Fetch and decode JSON. Raises NotFound, PermissionDenied or the error from `unreachable`."""
         async with self.get(path, RESPONSE_TIMEOUT_S) as response:
             body = bytearray()
@@ -93,7 +89,7 @@ class ReadApi:
     def _error_for_status(self, status: int, body: bytes) -> InfctlError:
         try:
             message = str(msgspec.json.decode(body)["error"]["message"])
-        except (msgspec.MsgspecError, KeyError, TypeError):
+        except msgspec.MsgspecError, KeyError, TypeError:
             message = f"status {status}"
         if status == 401:
             return PermissionDenied(

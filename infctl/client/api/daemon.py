@@ -3,8 +3,6 @@
 Unknown response fields from newer daemons are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import ClassVar

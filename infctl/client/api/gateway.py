@@ -1,7 +1,5 @@
 """Client for a gateway's read-only API, whose address is in the gateway's record."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from typing import ClassVar

@@ -4,8 +4,6 @@ Commands connect to the address in the record. A company's certificate names som
 here. Only gateways and admins can write the record, so its certificate is trusted, and expected under its own name.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterable, Mapping
@@ -65,7 +63,7 @@ def make_context(ca: Path | str | None, certificates: Mapping[str, str]) -> ssl.
         try:
             name = choose_name(certificate, address)
             context.load_verify_locations(cadata=certificate)
-        except (ValueError, ssl.SSLError):  # then this gateway needs a known CA, like one of an older release
+        except ValueError, ssl.SSLError:  # then this gateway needs a known CA, like one of an older release
             continue
         context.names[address] = name
     return context

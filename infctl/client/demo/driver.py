@@ -4,8 +4,6 @@ Invariant: the cluster and its folder are removed on every exit, including Ctrl-
 measures time; only the witness process, which knows nothing of the fault, counts tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

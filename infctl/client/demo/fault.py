@@ -1,7 +1,5 @@
 """The faults that the demo injects into a launch's processes."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

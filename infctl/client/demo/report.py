@@ -1,7 +1,5 @@
 """The demo's result types and timing calculations. No I/O."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from collections.abc import Sequence

@@ -2,8 +2,6 @@
 the dead launch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 
@@ -66,5 +64,5 @@ async def fetch_dispatches(admin: str) -> dict[str, tuple[int, float]]:
         async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
             launches = (await http.get(f"{admin}/v1/launches")).json()
         return {k: (int(v["dispatched"]), float(v["last_dispatch_at_ms"])) for k, v in launches.items()}
-    except (httpx.HTTPError, ValueError, KeyError, TypeError):
+    except httpx.HTTPError, ValueError, KeyError, TypeError:
         return {}

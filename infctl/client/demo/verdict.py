@@ -1,7 +1,5 @@
 """Computes the demo's report, problems and timeline from its observations. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -6,8 +6,6 @@ engine's output depends on its cache, and the streams wait for a line on stdin. 
 driver.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

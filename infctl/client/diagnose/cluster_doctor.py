@@ -3,8 +3,6 @@
 It is read-only. Every probe has its own timeout, and a failed probe is reported or skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time
@@ -13,7 +11,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import httpx
@@ -48,8 +45,6 @@ PROBE_TIMEOUT_S = 3.0
 REQUEST_STORE_TIMEOUT_S = 8.0
 CONCURRENCY = 32
 _PREFIXES = ("nodes", "pools", "groups", "endpoints", "faults", "gateways", "intents", "verdicts")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,7 +277,7 @@ async def _fetch_expiry(owner: str, url: str, context: ssl.SSLContext) -> store_
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.close()
         return store_side.CertificateExpiry(owner, validity(ssl.DER_cert_to_PEM_cert(certificate))[1])
-    except (OSError, ValueError):  # a TimeoutError is an OSError
+    except OSError, ValueError:  # a TimeoutError is an OSError
         return None
 
 
@@ -296,7 +291,7 @@ def _unverified_tls_context(files: TlsFiles | None) -> ssl.SSLContext:
     return context
 
 
-async def _gather_bounded(probes: Iterable[Awaitable[T]]) -> list[T]:
+async def _gather_bounded[T](probes: Iterable[Awaitable[T]]) -> list[T]:
     """Await all probes with bounded concurrency."""
     semaphore = asyncio.Semaphore(CONCURRENCY)
 

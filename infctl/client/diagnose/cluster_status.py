@@ -1,7 +1,5 @@
 """Gathers `infctl cluster status`. Without a quorum it still shows which members answer."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 Invariant: like GPU incident bundles, it contains no keys, passwords, prompts or output. It lists what is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from datetime import UTC, datetime

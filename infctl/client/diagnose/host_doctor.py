@@ -3,8 +3,6 @@
 The doctor has its own timeouts; if it hangs anyway, it is terminated and then killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -158,7 +156,7 @@ def read(out: bytes, code: int, last_line: str = "") -> HostReport:
         return HostReport(
             str(report["host"]), str(report["answer"]), float(report["took_ms"]), checks, dict(report.get("raw", {}))
         )
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         exit_status = f"exit code {code}" if code >= 0 else f"signal {-code}"
         raise InfctlError(
             f"the doctor produced no report ({exit_status}){f': {last_line}' if last_line else ''}",

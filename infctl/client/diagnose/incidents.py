@@ -3,8 +3,6 @@
 Invariant: a daemon that fails is reported and does not affect the results from the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Works out what stopping hosts would do to etcd's quorum."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The replay sends the prompt and committed tokens with adjusted limits, as a gate
 output with the original.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Invariant: the support bundle contains only redacted documents and journals: no prompts, output, keys or engine logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

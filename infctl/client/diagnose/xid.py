@@ -1,7 +1,5 @@
 """Looks up an Xid in the bundled catalogue. Needs no cluster."""
 
-from __future__ import annotations
-
 import re
 
 from infctl.config.xid_catalogue import load

@@ -3,8 +3,6 @@
 Invariant: memory use is bounded for a log of any length.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

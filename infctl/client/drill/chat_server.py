@@ -4,8 +4,6 @@ Invariants: every request is greedy and has its own cache salt, because a cached
 message contains the server's key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time

@@ -4,8 +4,6 @@ Invariants: a step that fails or cannot run does not stop the next. The report i
 after each, so however the command ends, the file has what was found until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

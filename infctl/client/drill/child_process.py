@@ -1,7 +1,5 @@
 """A child process controlled through JSON lines. It exits when its stdin closes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

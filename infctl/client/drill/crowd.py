@@ -4,8 +4,6 @@ Input (JSON lines): the options, then `leave`, `burst`, `converse` and `end`. Ou
 tokens, a `beat` every half second, an `answer` per finished request, and `ended`. It exits when its stdin closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random
@@ -218,7 +216,7 @@ class LoadGenerator:
                 if response.status_code == 200:
                     ids: list[int] = response.json()["choices"][0]["token_ids"]
                     return ids
-            except (httpx.HTTPError, ValueError, KeyError, IndexError, TypeError):
+            except httpx.HTTPError, ValueError, KeyError, IndexError, TypeError:
                 pass
             await asyncio.sleep(0.5)
         return None

@@ -1,7 +1,5 @@
 """Runs `infctl doctor` before, during and after a drill. What it must say is in `domain.drill.diagnosis`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

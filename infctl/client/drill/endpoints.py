@@ -1,7 +1,5 @@
 """Watches which groups have a ready endpoint, so that a drill does not have to poll."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

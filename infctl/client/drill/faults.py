@@ -1,7 +1,5 @@
 """Injects individual faults: signals (checked against process start times), client commands and intents."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource
@@ -142,7 +140,7 @@ def _read_process_state(pid: int) -> str:
     """Return the process's state letter, or X if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return "X"
 
 

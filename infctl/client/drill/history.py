@@ -3,8 +3,6 @@
 Invariant: only the newest `MAX_REPORTS` reports are retained. The lock is released when its process exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -99,6 +97,6 @@ def find_running_drill() -> Runner | None:
             except BlockingIOError:
                 process = ProcessRecord(**json.loads(file.read()))
                 return Runner(process.name, process)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     return None

@@ -3,8 +3,6 @@
 Invariant: a fault is injected only after the keeper has confirmed that it can revert it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Lists what a drill can target: groups, streams and gateways, and on a local cluster their processes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from dataclasses import replace

@@ -6,8 +6,6 @@ stopped. Reverting a fault that was never injected is harmless.
 Input (JSON lines): the cluster, then `hold` and `undo`. Output: `ready`, `held` and `undone`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -115,7 +113,7 @@ def emit(**fields: Any) -> None:
     try:
         sys.stdout.write(json.dumps(fields) + "\n")
         sys.stdout.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
 
 

@@ -1,7 +1,5 @@
 """Takes a temporary cluster's KV store away as an unmount would, brings it back, and inspects it afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

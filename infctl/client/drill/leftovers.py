@@ -1,7 +1,5 @@
 """Checks for leftovers after a drill: processes of ended launches, and abandoned engine requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 
@@ -42,7 +40,7 @@ async def wait_until_idle(store: Store, keys: Keys, timeout: float, fields: Sequ
         while count != 0 and loop.time() < deadline:
             try:
                 count = await _sum_loads(http, store, keys, fields)
-            except (httpx.HTTPError, StoreError, ValueError, KeyError, TypeError):
+            except httpx.HTTPError, StoreError, ValueError, KeyError, TypeError:
                 count = None
             if count != 0:
                 await asyncio.sleep(_POLL_S)

@@ -3,8 +3,6 @@
 It trusts only the bytes it receives and uses only the public API: gateway failover and, with `resume`, resumption.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -185,7 +183,7 @@ class LoadClient:
             error_type = str(error["type"])
             code = str(error.get("code") or "")
             retryable = bool(error.get("retryable"))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             error_type = f"status-{status}"
             code = ""
             retryable = False

@@ -4,8 +4,6 @@ Invariants: it sends one request at a time, and writes nothing to the cluster bu
 Whatever it cannot compare is a skipped check with the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

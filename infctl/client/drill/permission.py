@@ -1,7 +1,5 @@
 """Allows drills in the cluster's policy for as long as one of them runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Invariant: a pause is leased, so it ends even if the drill dies. An operator's own pause is never touched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

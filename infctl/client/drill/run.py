@@ -3,8 +3,6 @@
 Invariant: however a drill ends, its faults are reverted first and its outcome records the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Finds a group of the drill's pool that answers chats, and connects to it through a gateway or directly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import AsyncExitStack

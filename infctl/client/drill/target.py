@@ -4,8 +4,6 @@ Invariant: the CLI injects faults only into processes that `dev up` or this dril
 inject them, if the policy allows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

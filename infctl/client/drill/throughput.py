@@ -1,7 +1,5 @@
 """Measures the tokens a second of one group, through a gateway and straight from its engine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

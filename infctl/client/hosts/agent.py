@@ -4,8 +4,6 @@ On a control host it also serves joins, completes removals, takes snapshots and 
 never depend on it; a job that fails is logged once, tried again, and holds up no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Calls the control hosts. No secret is sent before the server has shown a control certificate of the pinned CA."""
 
-from __future__ import annotations
-
 import random
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Which certificates a host or a user has. A signing request decides only the public key."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Invariants: a new member is a learner until it has caught up, so that it never c
 never deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -15,7 +13,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from infctl.adapters.etcd.admin import EtcdMember
@@ -37,8 +34,6 @@ from infctl.domain.errors import (
     StoreUnavailable,
 )
 
-T = TypeVar("T")
-
 UNIT = "etcd"
 DATA = Path("/var/lib/etcd/infctl")
 PROGRAMS = Path("/usr/local/lib/infctl")
@@ -49,7 +44,7 @@ _FEWEST_TO_SPARE_ONE = 3
 _choose_etcd = cache(find_current_etcd)  # so that one command does not wait for an unreachable upstream at every step
 
 
-async def retry(what: str, attempt: Callable[[], Awaitable[T]], hint: str = "see journalctl -u etcd") -> T:
+async def retry[T](what: str, attempt: Callable[[], Awaitable[T]], hint: str = "see journalctl -u etcd") -> T:
     """Raises DeadlineExceeded."""
     deadline = time.monotonic() + STEP_SECONDS
     while True:

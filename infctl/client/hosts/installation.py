@@ -4,8 +4,6 @@ An installation in a home is copied into a virtual environment under /opt/infctl
 is never changed or deleted, because running gateways and engines import from it; it counts only once it has its mark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import importlib.metadata

@@ -1,7 +1,5 @@
 """`infctl login`: gets a user's certificate, saves a context with it, and keeps its endpoints current."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Invariants: nothing changes before the checks have passed, and every step can be
 the certificates of workers and people stay valid.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The checks of `init` and `join`. They change nothing, and raise InfctlError."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """A control host's work in etcd: it admits hosts and users, and keeps etcd's users and members in line with them."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

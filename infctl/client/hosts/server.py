@@ -1,7 +1,5 @@
 """The HTTPS API of a control host, at which hosts and users join and renew their certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable
@@ -74,7 +72,7 @@ class JoinServer:
             raise StoreUnavailable(f"its infctl cluster {state.unfinished} has not finished")
         try:
             request = msgspec.json.decode(await asyncio.wait_for(http.read(), _READ_SECONDS), type=Request)
-        except (ValueError, TimeoutError):
+        except ValueError, TimeoutError:
             raise UsageError("cannot read the request", hint="use the cluster's version of infctl") from None
         registry = self._get_registry()
         if action == "sync":

@@ -1,7 +1,5 @@
 """Installs and starts a host's agent and daemons, after a join or a restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Turns `KEY=VALUE` into the cluster's next settings, and lists them. Nothing here shows the content of a file."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Mapping

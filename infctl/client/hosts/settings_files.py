@@ -4,8 +4,6 @@ Invariants: a daemon gets only settings that its own user has validated; if it d
 ones back; gateway.yaml and node.yaml are never changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -4,8 +4,6 @@ Invariant: `access/settings` changes only after every live host has taken the ch
 command's lease, so the hosts go back by themselves if it dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

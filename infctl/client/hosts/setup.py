@@ -4,8 +4,6 @@ Invariants: nothing changes before the checks have passed; the state file is wri
 step can be repeated; no file or unit that was there before is taken over.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import shutil

@@ -3,8 +3,6 @@
 Invariant: the link that pools name never moves from a working installation, because engines import through it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ Invariants: scheduled snapshots are numbered and deleted in that order, so a wro
 their folder is a whole backup, because it also has the cluster's CA and tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

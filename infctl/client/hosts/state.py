@@ -1,7 +1,5 @@
 """What a host or a laptop knows of its cluster, and what it exchanges with the control hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

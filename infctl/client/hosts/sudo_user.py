@@ -1,7 +1,5 @@
 """Logs in the person who has set up a control host with sudo, so that their next command needs no sudo."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

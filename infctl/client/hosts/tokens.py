@@ -1,7 +1,5 @@
 """Tokens for `join` and `login`. Each says where the control hosts are, and has the CA's digest and a secret."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 import ssl
@@ -45,7 +43,7 @@ def parse_token(text: str, control: str = "") -> Token:
         token = msgspec.msgpack.decode(base64.urlsafe_b64decode(body + "=="), type=Token)
         controls = list(map(host_address, token.controls))
         names = list(map(parse_control, token.gateway_names))
-    except (ValueError, UsageError):
+    except ValueError, UsageError:
         raise UsageError("this is not a whole token", hint="make one with infctl cluster token new") from None
     return replace(token, controls=[parse_control(control)] if control else controls, gateway_names=names)
 

@@ -1,7 +1,5 @@
 """Writes a host's configuration and systemd units, as docs/operate/manual-setup.md does by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

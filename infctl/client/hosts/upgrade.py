@@ -4,8 +4,6 @@ Invariants: nothing restarts before the new version has accepted the configurati
 one fails, all get their old units back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable

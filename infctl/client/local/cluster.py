@@ -4,8 +4,6 @@ Invariant: `stop` stops exactly what was started, even from a later process. Eve
 progress. A process that exits early is reported with the tail of its log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -398,5 +396,5 @@ async def responds(url: str, path: str, seconds: float) -> bool:
                 return (await reader.readline()).split()[1:2] == [b"200"]
             finally:
                 writer.close()
-    except (OSError, ValueError, TimeoutError):
+    except OSError, ValueError, TimeoutError:
         return False

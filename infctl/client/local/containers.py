@@ -4,8 +4,6 @@ Only containers named in the daemon's state files and starting with `infctl-` ar
 a cgroup that is not empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`infctl dev`: a persistent local cluster. `up` is idempotent; `down` stops only what `up` started."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

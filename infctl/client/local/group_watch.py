@@ -1,7 +1,5 @@
 """Follows the groups of a local cluster: reports their progress, and decides when a start has failed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

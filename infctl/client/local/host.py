@@ -1,7 +1,5 @@
 """Finds what this machine offers: an interpreter with SGLang, and its GPUs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Finds a Python interpreter that has SGLang, without importing SGLang."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -61,5 +59,5 @@ def has_sglang(python: str) -> bool:
         return not subprocess.run(
             argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_CHECK_TIMEOUT_S
         ).returncode
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False

@@ -1,7 +1,5 @@
 """Records events and fault notices while the demo or a drill runs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

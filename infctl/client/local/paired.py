@@ -5,8 +5,6 @@ transfers meet the fault in the first line, and it adds a line for each. The sim
 the hooks of infctl's test environment, which also replace its CUDA calls.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

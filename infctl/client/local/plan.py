@@ -1,7 +1,5 @@
 """The definition of a local cluster: its folders, engine profile and specs."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -243,6 +241,6 @@ def read_json(path: Path) -> dict[str, Any]:
     """Read a JSON object; return {} if the file is missing or invalid."""
     try:
         content = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return content if isinstance(content, dict) else {}

@@ -3,8 +3,6 @@
 A process is identified by pid, start time and boot id, which guards against pid reuse and reboots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -54,7 +52,7 @@ class ProcessRegistry:
         try:
             entries = json.loads(self._path.read_bytes())
             return {entry["name"]: ProcessRecord(**entry) for entry in entries}
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             return {}
 
     def alive(self, name: str) -> ProcessRecord | None:

@@ -1,7 +1,5 @@
 """Finds a local launch's ranks among its main process's descendants, by process title."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

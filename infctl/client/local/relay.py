@@ -6,8 +6,6 @@ Invariant: a cut only withholds data. Connections stay open and new ones are acc
 it stopped, as after packet loss.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -38,8 +36,7 @@ class End(asyncio.Protocol):
         self.transport = transport
         if self.way == UP and not is_from_owner(transport):
             transport.abort()
-        # deferred: before 3.11.4, Python starts reading after this call even if it was paused here
-        asyncio.get_running_loop().call_soon(self._pair.apply_state)
+        self._pair.apply_state()
 
     def data_received(self, data: bytes) -> None:
         other = self._pair.other(self)

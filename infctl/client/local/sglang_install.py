@@ -4,8 +4,6 @@ Invariants: the stamp is written last, and an environment in the cache is used o
 created is ever removed. `make sglang` runs this module before infctl is installed, so it has no dependencies.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -4,8 +4,6 @@ SGLang and its libraries compile kernels while an engine starts, so a missing co
 Like `sglang_install`, this module has no dependencies.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os
@@ -13,7 +11,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -107,12 +104,12 @@ def _choose_python(*, needs_headers: bool, for_services: bool) -> Python | _Lack
 
 def _list_pythons() -> Iterator[Python]:
     folders = [*os.get_exec_path(), *_SERVICE_PATH.split(":"), *sorted(glob.glob(f"{_UV_PYTHONS}/*/bin"))]
-    paths = [sys.executable, *(f"{folder}/python{version}" for version in _PYTHONS for folder in folders)]
+    paths = [f"{folder}/python{version}" for version in _PYTHONS for folder in folders]
     chosen = os.environ.get(_CHOSEN_PYTHON)
     for path in dict.fromkeys(filter(None, map(shutil.which, [chosen] if chosen else paths))):
         try:
             yield Python(*json.loads(_run([path, "-I", "-c", _DESCRIBE_PYTHON], os.environ) or ""))
-        except (ValueError, TypeError):  # such as a shim of pyenv for a version that is not selected
+        except ValueError, TypeError:  # such as a shim of pyenv for a version that is not selected
             continue
 
 
@@ -124,7 +121,7 @@ def _is_public(path: Path) -> bool:
 def _check_glibc() -> Iterator[_Lack]:
     try:
         found = os.confstr("CS_GNU_LIBC_VERSION") or ""
-    except (ValueError, OSError):
+    except ValueError, OSError:
         found = ""
     if tuple(map(int, re.findall(r"\d+", found)[:2])) < _OLDEST_GLIBC:
         yield _Lack(
@@ -167,5 +164,5 @@ def _run(argv: list[str], env: Mapping[str, str], stdin: str = "") -> str | None
         return subprocess.run(
             argv, input=stdin, env=env, capture_output=True, errors="replace", timeout=_DEADLINE, check=True
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None

@@ -1,7 +1,5 @@
 """Runs Valkey or Redis as the request store of a drill's own cluster."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Gateways reach engines at `FAR`, where the relay listens on the engine's port. E
 through its own relay ports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Invariant: all input is validated before the first write, each write is conditio
 fields are preserved, an unreadable record is replaced, and applying the same file twice changes nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Writes an operator's change and its event in one transaction, so that the audit log misses none."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from infctl.client.connect import actor

@@ -3,15 +3,12 @@
 Invariants: the CA and existing keys are never replaced, so a renewal changes one file; only the owner can read a key.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -25,7 +22,6 @@ from infctl.config.sections.tls import GATEWAY
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.ids import check_name
 
-T = TypeVar("T")
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
@@ -129,7 +125,7 @@ def _is_current(cert: x509.Certificate, holder: Holder, key: Key, ca: x509.Certi
     """Check the signature, key and names, and that a third of the lifetime is left."""
     try:
         cert.verify_directly_issued_by(ca)
-    except (InvalidSignature, TypeError, ValueError):
+    except InvalidSignature, TypeError, ValueError:
         return False
     names = {name for e in cert.extensions if isinstance(e.value, x509.SubjectAlternativeName) for name in e.value}
     end = cert.not_valid_after_utc
@@ -213,11 +209,11 @@ def _load_key(path: Path) -> Key:
     return key
 
 
-def _load(path: Path, parse: Callable[[bytes], T]) -> T:
+def _load[T](path: Path, parse: Callable[[bytes], T]) -> T:
     hint = "restore it from a backup; only a file other than the CA's may be deleted and created again"
     try:
         return parse(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}", hint=hint) from None
-    except (TypeError, ValueError, UnsupportedAlgorithm):
+    except TypeError, ValueError, UnsupportedAlgorithm:
         raise ConfigError(f"{path}: expected PEM without a password", hint=hint) from None

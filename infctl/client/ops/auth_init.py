@@ -3,8 +3,6 @@
 Invariant: it is idempotent, never touches unrelated roles or users, and never revokes a user's role.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping
 
 from infctl.adapters.etcd import EtcdStore

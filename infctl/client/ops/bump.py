@@ -5,8 +5,6 @@ through the same keys as after a fault. With `fence_only` nothing is stopped, an
 its owner re-registers it.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from infctl.client.connect import actor

@@ -1,7 +1,5 @@
 """API keys that live in the cluster. Each record is an entry of the keys file, which the control hosts write."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

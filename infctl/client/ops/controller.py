@@ -1,7 +1,5 @@
 """`infctl controller pause|resume`: writes or deletes the key that stops the controller. No daemon has to run."""
 
-from __future__ import annotations
-
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.ports.store import Compare, Delete, Op, Put, Store

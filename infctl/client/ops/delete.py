@@ -5,8 +5,6 @@ controller drains and removes its replicas. The write is conditional on what was
 deleted, so a later group of that name continues from it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Invariant: the canonical form has all defaults filled in and round-trips through
 in meaning, not in spelling.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Stream outcomes are a forecast; everything else is the current state.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plans a gateway's drain, and writes its drain and undrain intents. The gateway executes them itself."""
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl.client.connect import actor

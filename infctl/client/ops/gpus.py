@@ -3,8 +3,6 @@
 Invariant: only a node's daemon clears findings; the CLI writes an intent with the actor and the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from infctl.client.api.daemon import open_daemon

@@ -3,8 +3,6 @@
 Invariant: a node's drain leaves at least one gateway ready, even if several commands run at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

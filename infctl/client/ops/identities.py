@@ -1,7 +1,5 @@
 """Lists hosts and users, and removes them for good."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Combines the final statuses of an intent's executors into one result; the worst wins."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Invariant: the CLI never commands a daemon directly, so interrupting it does not
 the generation that the operator saw and a deadline for starting it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable

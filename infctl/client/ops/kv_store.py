@@ -1,7 +1,5 @@
 """Inspects and cleans pools' KV stores. The settings come from etcd, and the blocks from the folder on this host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

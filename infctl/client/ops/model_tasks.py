@@ -1,7 +1,5 @@
 """Asks nodes to fetch or remove weights, and follows their work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 

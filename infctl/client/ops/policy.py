@@ -3,8 +3,6 @@
 Invariant: a write is conditional on the revision that was shown, and records its actor and reason atomically.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

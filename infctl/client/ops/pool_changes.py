@@ -4,8 +4,6 @@ Invariants: a change is decided on one snapshot and written only if the spec is 
 touches the pool's groups; the controller does, so interrupting a command stops nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from dataclasses import dataclass, field

@@ -1,10 +1,8 @@
 """Converts validated documents to stored specs, pools first so that no group precedes its pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
     from infctl.config.documents.replicas import RolePart
     from infctl.config.validation.check import Part
 
-R = TypeVar("R")
 Spec = PoolSpec | GroupSpec | Policy
 THE_POLICY = "default"  # a cluster has one
 
@@ -60,7 +57,7 @@ def to_specs(documents: Iterable[Located]) -> list[Spec]:
     return sorted(specs, key=lambda spec: isinstance(spec, GroupSpec))
 
 
-def _to_record(record_type: type[R], part: Part, /, **values: Any) -> R:
+def _to_record[R](record_type: type[R], part: Part, /, **values: Any) -> R:
     """Build a record from `values` and the part's other keys. A key that is None leaves the record's default."""
     for field in spec_fields(cast("type", record_type)):
         if field.name in values:

@@ -4,8 +4,6 @@ Invariant: each intent names the term that was seen, so a stream that has change
 batch writes no more intents but does not cancel those already written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -149,7 +147,7 @@ async def _may_be_preparing(store: Store, keys: Keys, pending: _OpenIntent) -> b
     try:
         kv = await store.get(keys.gateway(pending.record.owner))
         return kv is not None and decode(GatewayRecord, kv.value).open_migrations > 0
-    except (StoreError, BadRecord):
+    except StoreError, BadRecord:
         return False
 
 

@@ -1,7 +1,5 @@
 """`infctl tools`: reads the tool ledger, and records an operator's verdict on a call whose outcome is unknown."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

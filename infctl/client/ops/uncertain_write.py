@@ -1,7 +1,5 @@
 """Reports that a write may have taken effect although etcd did not respond."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

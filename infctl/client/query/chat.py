@@ -1,7 +1,5 @@
 """Finds the model and the gateways for `infctl chat`."""
 
-from __future__ import annotations
-
 import ssl
 
 import httpx
@@ -48,5 +46,5 @@ async def asks_for_key(cluster_target: ClusterTarget, url: str) -> bool:
             gateways = (await read_prefixes(store, keys, ("gateways",))).gateways.values()
         async with httpx.AsyncClient(verify=trust_gateways(cluster_target, gateways), trust_env=False) as http:
             return not (await http.get(f"{dialable(url)}/v1/models")).is_success
-    except (httpx.HTTPError, StoreError):
+    except httpx.HTTPError, StoreError:
         return True

@@ -1,7 +1,5 @@
 """`infctl describe`: builds the requested pages from one snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime

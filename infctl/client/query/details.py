@@ -1,7 +1,5 @@
 """Fetches details that only a gateway or daemon has, for objects in an existing snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from infctl.client.api.daemon import LaunchInfo, open_daemon

@@ -1,7 +1,5 @@
 """`infctl explain`: builds the requested explanations from one snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import datetime
 

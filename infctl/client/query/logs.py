@@ -4,10 +4,7 @@ Invariant: if the daemon is unreachable, the error still gives what etcd knows: 
 has its log.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TypeVar
 
 from infctl.client.api.daemon import DaemonApi, LaunchInfo
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
@@ -16,8 +13,6 @@ from infctl.store.codec import BadRecord, Record, decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, LaunchPlan, LaunchRecord, NodeLease
 from infctl.view.kinds import nearest
-
-R = TypeVar("R", bound=Record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +110,7 @@ def summarize_launch(info: LaunchInfo) -> str:
     return f"{head}ended {info.ended_at}" + (f": {parts}" if parts else "")
 
 
-async def _read(store: Store, key: str, kind: type[R]) -> R | None:
+async def _read[R: Record](store: Store, key: str, kind: type[R]) -> R | None:
     kv = await store.get(key)
     try:
         return decode(kind, kv.value) if kv else None

@@ -1,7 +1,5 @@
 """Asks gateways how far their streams are. A stream's record in etcd has only the position at its last migration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

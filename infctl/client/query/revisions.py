@@ -1,7 +1,5 @@
 """`infctl rollout history`: a pool's revisions, each compared with the one before."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from infctl.client.ops.diff import TakesEffect, changes

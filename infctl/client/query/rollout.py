@@ -1,7 +1,5 @@
 """Follows a pool until it has rolled out or reached its size, using watches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

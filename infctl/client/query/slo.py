@@ -1,7 +1,5 @@
 """Measures the policy's service level objectives from the fault impact that gateways record."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.client.ops.policy import read_policy

@@ -1,7 +1,5 @@
 """Inspects and follows individual streams through etcd and their gateways."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`infctl top`: samples load from a watched snapshot and from the daemons' GPU samples."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Container
 from dataclasses import dataclass, field
@@ -34,7 +32,7 @@ class TopSample:
 
 async def sample_loads(
     store: Store, keys: Keys, cluster_target: ClusterTarget, kind: TopKind, interval: float
-) -> AsyncGenerator[TopSample, None]:
+) -> AsyncGenerator[TopSample]:
     """Yield a sample now and then every `interval` seconds. Raises StoreError."""
     async with following(store, keys, NEEDS[kind]) as live:
         while True:

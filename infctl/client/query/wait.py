@@ -1,7 +1,5 @@
 """`infctl wait`: waits for conditions using watches, without polling."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

@@ -3,8 +3,6 @@
 Invariant: no error and no note repeats a flag's value if that may be a key.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

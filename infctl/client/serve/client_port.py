@@ -1,7 +1,5 @@
 """Keeps the port of `infctl serve` open while its gateway restarts, so that new connections wait (ADR 40)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -3,8 +3,6 @@
 Invariant: SGLang's flags replace those of the pool's template; any other setting changes only if its option is given.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds the GPUs that the replicas may use."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import NamedTuple
 

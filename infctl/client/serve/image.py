@@ -1,7 +1,5 @@
 """Turns `--image` and `--mount` into keys of the pool's template."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 A home may be shared by many hosts, and a host by many Slurm jobs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import re

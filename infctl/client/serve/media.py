@@ -1,7 +1,5 @@
 """Turns SGLang's media flags into settings of the gateway, which loads a chat's media. The engine gets them too."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -46,7 +44,7 @@ def media_limits(arguments: Sequence[str]) -> dict[str, Any]:
         if counts := value_of(arguments, flag := "--limit-mm-data-per-request"):  # the engine checks each kind
             total = int(sum(json.loads(counts).values()))
             limits["maxCount"] = min(max(total, defaults.max_count), MAX_IMAGE_COUNT)
-    except (AttributeError, OverflowError, TypeError, ValueError):
+    except AttributeError, OverflowError, TypeError, ValueError:
         raise UsageError(f"{flag}: invalid value {value_of(arguments, flag)!r}") from None
     return limits
 

@@ -1,7 +1,5 @@
 """Decides which accelerators the replicas use, and what the daemon checks before it starts one there."""
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import dataclass, field

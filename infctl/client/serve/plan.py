@@ -1,7 +1,5 @@
 """Turns SGLang's arguments into a pool with a template, and the gateway's settings."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Fits the process of `infctl serve` to a container or a job. Call these before any thread starts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

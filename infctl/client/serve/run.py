@@ -4,8 +4,6 @@ Invariants: one command at a time owns a port's state. Whatever ends a start, or
 process. An API key is stored only as its digest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

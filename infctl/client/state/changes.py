@@ -4,8 +4,6 @@ Invariant: the pause between batches grows with their cost, so CPU use stays low
 pause are coalesced into the next batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping
@@ -41,7 +39,7 @@ async def changes(
     kinds: Mapping[Kind, list[str]],
     keep: Callable[[Doc], bool] = lambda _: True,
     refilter_interval: float = 0.0,
-) -> AsyncGenerator[ChangeBatch, None]:
+) -> AsyncGenerator[ChangeBatch]:
     """Yield the initial listing, then changes indefinitely. Raises NotFound for an unknown name, or StoreError.
 
     For a time-dependent `keep`, set `refilter_interval` to re-evaluate everything after that many idle seconds.

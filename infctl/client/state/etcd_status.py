@@ -1,7 +1,5 @@
 """Polls etcd's latency and leader in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Reads a consistent snapshot of the cluster at one etcd revision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

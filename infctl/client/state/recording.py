@@ -5,12 +5,10 @@ The first line names the cluster. Each later line has a time and the changes sin
 prompts or output, and specs are redacted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
-from typing import IO, Literal, TypeVar
+from typing import IO, Literal
 
 import msgspec
 
@@ -20,7 +18,6 @@ from infctl.view.redact import redacted
 from infctl.view.state.reducer import FIELDS, change
 from infctl.view.state.snapshot import Snapshot
 
-T = TypeVar("T", bound=msgspec.Struct)
 Parts = tuple[str, ...]
 MAX_LINE_BYTES = 256 << 20  # bytes; a large cluster's initial state is one line
 
@@ -101,7 +98,7 @@ def _redact_record(key: str, value: bytes) -> msgspec.Raw | None:
     """Return the record, redacted if necessary; None if it is not JSON."""
     try:
         record = msgspec.json.decode(value)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
     has_specs = key.endswith(("/spec", "/plan")) or (key.startswith("pools/") and key.endswith("/status"))
     return msgspec.Raw(msgspec.json.encode(redacted(record)) if has_specs else value)
@@ -130,7 +127,7 @@ class Recording:
     def close(self) -> None:
         self._file.close()
 
-    def _decode_line(self, number: int, line: bytes, kind: type[T]) -> T:
+    def _decode_line[T: msgspec.Struct](self, number: int, line: bytes, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(line, type=kind)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

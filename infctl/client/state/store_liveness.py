@@ -1,7 +1,5 @@
 """Reports once when a watch loses its connection to etcd, and once when it recovers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from infctl.ports.store import Interrupted, WatchItem

@@ -4,8 +4,6 @@ Invariant: every change after the initial read is applied, in order per key. Not
 reader builds up no queue. While etcd is unreachable the last state is kept and `outage` gives the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence

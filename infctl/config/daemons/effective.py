@@ -1,7 +1,5 @@
 """A daemon's effective settings with the origin of each: flag, environment, file and line, or default."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

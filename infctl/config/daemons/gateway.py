@@ -1,7 +1,5 @@
 """The schema of gateway.yaml."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

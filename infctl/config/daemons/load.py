@@ -1,19 +1,14 @@
 """Loads and validates node.yaml or gateway.yaml, reporting all problems at once."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TypeVar
 
 from infctl.config.daemons.overlay import read_documents
 from infctl.config.sections.limits import LimitsPart, timer_problems
 from infctl.config.validation.check import Part, check
 from infctl.config.validation.yaml_source import Document, Problem, fail
 
-C = TypeVar("C", bound=Part)
 
-
-def load_config(kind: type[C], path: str | Path) -> C:
+def load_config[C: Part](kind: type[C], path: str | Path) -> C:
     """`kind` is NodeConfig or GatewayConfig. Raises ConfigError."""
     config, _, problems = examine(kind, Path(path))
     fail(problems)
@@ -21,7 +16,7 @@ def load_config(kind: type[C], path: str | Path) -> C:
     return config
 
 
-def examine(kind: type[C], path: Path) -> tuple[C | None, Document | None, list[Problem]]:
+def examine[C: Part](kind: type[C], path: Path) -> tuple[C | None, Document | None, list[Problem]]:
     """Return the settings (None if invalid), the document (None if the file is empty) and all problems.
 
     Raises ConfigError if the file is not YAML.

@@ -1,7 +1,5 @@
 """The schema of node.yaml. Groups are not configured here: they are in etcd."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field

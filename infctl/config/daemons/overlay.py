@@ -1,7 +1,5 @@
 """Lays the cluster's settings over a host's own: gateway.cluster.yaml over gateway.yaml, and the same for node.yaml."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any

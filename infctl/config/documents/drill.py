@@ -3,8 +3,6 @@
 Each fault's act must fit its target, and a lasting fault must have a duration.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from importlib.resources import files
 from typing import Annotated, Any, Literal

@@ -4,8 +4,6 @@ Caps on running and queued requests are required, because an engine without them
 checks the constraints between keys.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

@@ -4,8 +4,6 @@ All violations are found in one pass, even if other keys are invalid: a rule ski
 take their defaults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

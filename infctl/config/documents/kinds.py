@@ -3,11 +3,8 @@
 Notes are not errors: they point out valid settings with surprising effects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from infctl.config.documents.group import GroupDocument
 from infctl.config.documents.group_rules import group_problems
@@ -30,7 +27,7 @@ __all__ = [
     "problems_between",
 ]
 
-AnyDocument: TypeAlias = PoolDocument | GroupDocument | PolicyDocument
+type AnyDocument = PoolDocument | GroupDocument | PolicyDocument
 
 DOCUMENTS: dict[str, type[AnyDocument]] = {"Pool": PoolDocument, "Group": GroupDocument, "Policy": PolicyDocument}
 RULES: dict[str, Callable[[Document], list[Problem]]] = {

@@ -1,7 +1,5 @@
 """Loads Pool, Group and Policy documents; one ConfigError lists all problems of all files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each Xid has at most one rule, and each rule needs a reason.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field

@@ -3,8 +3,6 @@
 A configured canary answer must have exactly as many tokens as the canary requests.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import Field

@@ -3,8 +3,6 @@
 As in `group_rules`, all violations are found in one pass, and a rule skips unreadable values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any

@@ -4,8 +4,6 @@ The keys of the role `unified` are directly below `spec`; `spec.prefill` and `sp
 `replica_rules` checks the constraints between keys.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal, NoReturn
 

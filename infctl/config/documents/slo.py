@@ -1,7 +1,5 @@
 """The `slo` section of the policy: objectives for fault recovery."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The `admission` section of gateway.yaml."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

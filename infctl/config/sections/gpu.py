@@ -1,7 +1,5 @@
 """The `gpu` section of node.yaml: GPU monitoring."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field

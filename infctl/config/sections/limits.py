@@ -1,7 +1,5 @@
 """The `limits` section of node.yaml and gateway.yaml: the cluster's timers and their constraints (R4)."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from infctl.config.validation.check import Part

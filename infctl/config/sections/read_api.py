@@ -1,7 +1,5 @@
 """The `readApi` section of node.yaml."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

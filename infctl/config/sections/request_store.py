@@ -1,7 +1,5 @@
 """The `requestStore` sections of gateway.yaml and node.yaml."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from pydantic import model_validator

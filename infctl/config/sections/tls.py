@@ -1,7 +1,5 @@
 """The TLS sections of node.yaml and gateway.yaml."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from pydantic import model_validator

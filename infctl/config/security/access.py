@@ -4,8 +4,6 @@ Invariants: a gateway reachable from other hosts allows anonymous clients only i
 always requires credentials. The settings are checked before it listens.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

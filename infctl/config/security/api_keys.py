@@ -3,8 +3,6 @@
 Invariants: the file never contains a key, is not world-writable, and has one entry per digest.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 The key is shown once. The file gets only its SHA-256 and keeps all existing lines.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -3,8 +3,6 @@
 Invariant: other hosts need a token or a client certificate; otherwise the daemon refuses to start.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import stat

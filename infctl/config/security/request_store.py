@@ -1,7 +1,5 @@
 """The credentials for Valkey. The daemons have them in their files, and the CLI in the environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 An expired certificate or a wrong CA, name or usage is thus reported where it is configured, not by every peer.
 """
 
-from __future__ import annotations
-
 import ssl
 
 from infctl.domain.errors import ConfigError

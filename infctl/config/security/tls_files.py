@@ -3,8 +3,6 @@
 All etcd TLS settings come from one source: the flags, else the environment (`VARIABLES`), else the config file.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -3,12 +3,10 @@
 Messages use the file's camelCase keys and suggest the nearest valid key for an unknown one.
 """
 
-from __future__ import annotations
-
 import difflib
 import reprlib
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, ValidationError
 from pydantic.alias_generators import to_camel
@@ -32,8 +30,6 @@ class Part(BaseModel):
     )
 
 
-M = TypeVar("M", bound=Part)
-
 _NUMBER_HINT = "write a finite number such as 90, without quotes or a unit"
 _HINTS = {
     "int_type": _NUMBER_HINT,
@@ -56,7 +52,7 @@ def legal_name(text: str) -> str:
 Name = Annotated[str, AfterValidator(legal_name)]
 
 
-def check(model: type[M], document: Document) -> tuple[M | None, list[Problem]]:
+def check[M: Part](model: type[M], document: Document) -> tuple[M | None, list[Problem]]:
     """Return the model, or None and all problems. Leaves `document.data` as the model reads it."""
     problems = list(document.problems)
     if not isinstance(document.data, dict):

@@ -1,7 +1,5 @@
 """Validated field types shared by several documents."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Literal
 

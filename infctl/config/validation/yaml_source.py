@@ -4,8 +4,6 @@ Only a syntax error or an exceeded limit stops parsing; all other problems are c
 is ten, `1e3` a thousand, `12:30` text), and `check` restores the spelling of any value that is meant as text.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A drill stops at the first failure that it did not cause. The launches that its faults end are known in advance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A fault that a drill asks a node daemon to inject, and its encoding as intent parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from enum import StrEnum

@@ -3,8 +3,6 @@
 A finding is a line such as `warn nodes: node/a is not responding`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """The definition of a drill: its faults, its traffic, its limits and its expectations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The result of one drill run: its verdict and the evidence for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

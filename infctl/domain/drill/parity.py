@@ -4,8 +4,6 @@ Invariant: tokens that differ count as rounding only if the model was measured t
 must give equal answers, apart from call ids, outer whitespace, JSON formatting and a call that the token limit cut.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Invariants: a plan affects only what it names; it is refused if it would exceed 
 nothing to fail over to; reverting a fault that was never injected is harmless, so rollback is safe at any step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

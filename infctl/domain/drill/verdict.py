@@ -4,8 +4,6 @@ A check that could not be made fails, and so does a fault without a visible effe
 measured scheduling lag of the recording machine.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Divides a machine's cores among CPU engines, which by default would all bind to the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 BIND = "SGLANG_CPU_OMP_THREADS_BIND"

@@ -4,8 +4,6 @@ An engine's task is the name of the only API that it serves, or "" if it generat
 its role, because older gateways send nothing to a role that they do not know.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Specs are stored and displayed in plain text, so a name that looks like a secret is rejected whatever its value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

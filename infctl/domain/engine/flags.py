@@ -4,8 +4,6 @@ Documents are checked when they are read. The daemon checks again before each la
 written the spec. All other flags are passed through.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -179,7 +177,7 @@ def preferred_sampling(arguments: Sequence[str]) -> dict[str, Any] | None:
     try:
         params = {} if text is None else json.loads(text)
         integers = [params.get("max_new_tokens") or 0, *(params.get("stop_token_ids") or ())]
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return None
     return params if all(type(number) is int for number in integers) else None
 

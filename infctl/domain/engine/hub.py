@@ -1,7 +1,5 @@
 """Parses Hugging Face ids in `modelPath`, and selects the model files that SGLang reads."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The host paths that an engine's container sees, and the rule by which a node allows them."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable
 from dataclasses import dataclass

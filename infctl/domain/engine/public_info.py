@@ -3,8 +3,6 @@
 SGLang redacts only some secrets, and each release adds fields. So the rules go by the form of a name, at any depth.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Derives an engine's limits and cache salt from its resolved settings (SGLang's `/server_info`)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ An unsupported field is ok. An unreadable one is unknown and changes nothing. Co
 evidence, and a counter that decreased was reset.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 
 from infctl.domain.gpu.sample import NOT_SUPPORTED, CheckResult, GpuSample

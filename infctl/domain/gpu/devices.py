@@ -1,7 +1,5 @@
 """Resolves the names of GPUs and MIG instances, and the devices of an engine that is given none."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile

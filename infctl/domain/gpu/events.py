@@ -1,7 +1,5 @@
 """Events and effects of the GPU findings state machine. `at` is in epoch seconds; a step's `now` is monotonic."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.gpu.kernel.line import KernelLine

@@ -3,8 +3,6 @@
 An unknown state forbids the reset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Unsupported is not bad and missing is not zero, so checks have three results (`CheckResult`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

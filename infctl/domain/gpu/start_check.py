@@ -3,8 +3,6 @@
 An unknown state blocks the start. The reason names the GPU, the cause and the setting that lifts the check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ Invariants: the worst open finding wins; a stale sample makes a GPU `unknown` bu
 while a finding holds it or is unsettled, or a canary is due.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.gpu.findings.model import Finding, Source

@@ -3,8 +3,6 @@
 PCI addresses from all sources are normalised to one form. Unknown values are preserved, never guessed.
 """
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum, StrEnum
 

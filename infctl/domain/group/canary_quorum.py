@@ -5,8 +5,6 @@ a group's latest vote counts; a group that disagrees is refused, unless it is ti
 group may serve, but two other groups that agree overrule it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

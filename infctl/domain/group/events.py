@@ -1,7 +1,5 @@
 """Events and effects of the group state machine. Recordings store these class names."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.causes import Cause

@@ -13,8 +13,6 @@ A canary that was shed, or that timed out while the engine was busy or stalled, 
 While half of four or more groups look bad, nothing is withdrawn. Each layer has at most one check in flight.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from infctl.domain.causes import Cause

@@ -4,8 +4,6 @@ The timestamps come from the engine's clock, so they are only compared with each
 progress, but one proves nothing: idle engines beat about once a second, and a paused daemon sees one stale timestamp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

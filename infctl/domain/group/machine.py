@@ -13,8 +13,6 @@ neither waits for the other; an unavailable store kills nothing (R5); a suspect 
 endpoint, which is marked accordingly.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.causes import Cause, explains, traits

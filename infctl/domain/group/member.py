@@ -10,8 +10,6 @@ crash emits the kill and the notice in one step; an owner missing from the store
 engine is also unreachable (R6); in a planned stop node-rank 0 exits first; an unavailable store kills nothing (R5).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 A "part" is one host's processes of a multi-host launch. The group state machine runs the part of node-rank 0.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.causes import Cause

@@ -3,8 +3,6 @@
 Rounding can only swap tokens that are almost equally likely. So both tokens must be close to the most likely one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 TOLERANCE = 1.5  # in log probability; docs/performance.md has the measurements

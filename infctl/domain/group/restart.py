@@ -4,8 +4,6 @@ Invariants: a planned stop is not a failure; a long healthy run clears earlier f
 fixes get fewer attempts. The jitter is derived from the launch id, so the module needs no random source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, replace
 from zlib import crc32

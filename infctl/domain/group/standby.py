@@ -1,7 +1,5 @@
 """Decides whether a group can have a standby launch, and when one is still of use."""
 
-from __future__ import annotations
-
 from infctl.domain.causes import Cause
 from infctl.domain.group.restart import Failures, GiveUp, verdict
 from infctl.domain.group.state import Group, Phase

@@ -1,7 +1,5 @@
 """The state and phases of a worker group; `machine` holds the transitions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 The code is 0 if everything succeeded, 7 for partial success, and otherwise that of the worst outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum

@@ -4,8 +4,6 @@ A group that is not serving may always be drained. Groups that are being drained
 itself by compare-and-swap, so concurrent drains cannot exceed the budget.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass

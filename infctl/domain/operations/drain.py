@@ -10,8 +10,6 @@ at the stop time (R4); a launch whose endpoint could not be withdrawn is not sto
 waits; a drain can be undone until the stop; a permission is released exactly once; OVER is final.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Events and effects of the drain state machine. Recordings store these class names."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.operations.disruption import Rule

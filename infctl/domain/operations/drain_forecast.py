@@ -3,8 +3,6 @@
 The forecast is conservative: every stream uses its whole token limit, and other groups take only what fits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

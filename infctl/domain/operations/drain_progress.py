@@ -1,7 +1,5 @@
 """Describes a drain for operators: what it is waiting for, and its next deadline."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.operations.drain import BEFORE_STOP, Drain, Stage

@@ -4,8 +4,6 @@ Invariants: an intent that was not started in time never starts; a restarted dae
 deadline; an intent for another generation has expired.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

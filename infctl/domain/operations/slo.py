@@ -9,8 +9,6 @@ Planned migrations and overload rejections are not faults. Streams admitted as n
 and use no error budget. Nor do bystanders: the streams that already ran on the targets of a recovery.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

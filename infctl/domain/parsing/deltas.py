@@ -1,7 +1,5 @@
 """The pieces of a chat's answer, and the rules that hold for them whichever parser found them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 from typing import Literal

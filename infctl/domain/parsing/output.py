@@ -4,8 +4,6 @@ The result depends only on the input, not on how it was chunked. Text that only 
 end and then sent to a worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ The result does not depend on chunking. Escapes are never split, so a client tha
 anything. Scanning does not validate a value.
 """
 
-from __future__ import annotations
-
 import json
 import re
 
@@ -85,6 +83,6 @@ class JsonValue:
 def is_json(text: str) -> bool:
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

@@ -4,8 +4,6 @@ The result does not depend on chunking. Reasoning can only precede the content; 
 is preserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ It is a structural tag: the model writes freely until it writes a trigger, and m
 tools. It serves groups without the plugin's chat layer, where no route returns SGLang's own tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

@@ -4,8 +4,6 @@ The result does not depend on chunking, so a migrated or re-read stream yields t
 brace only when their call has ended properly, because clients run a call as soon as its arguments parse.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Container, Sequence
@@ -42,7 +40,7 @@ class _StreamedCall:
             return arguments[len(sent) :]
         try:
             is_same = json.loads(sent + self.held) == json.loads(arguments)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         return self.held if is_same else None
 

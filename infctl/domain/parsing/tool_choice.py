@@ -1,7 +1,5 @@
 """Builds the JSON schema that forces a tool call (`tool_choice`), as SGLang does, and reads such calls."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any
@@ -37,7 +35,7 @@ def read_forced_calls(text: str) -> tuple[str, list[tuple[str, str]]]:
         value, _ = json.JSONDecoder().raw_decode(text.lstrip())  # an end token may follow, as with `no_stop_trim`
         calls = value if isinstance(value, list) else [value]
         return "", [(str(call["name"]), json.dumps(call.get("parameters", {}), ensure_ascii=False)) for call in calls]
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return text, []
 
 

@@ -4,8 +4,6 @@ A format has a syntax here only if tests/parity/test_untidy_output.py shows that
 for whole texts. For the others the table may give the opening marker, so that preceding text can still be streamed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, replace
 

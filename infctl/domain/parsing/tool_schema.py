@@ -1,7 +1,5 @@
 """Normalises a tool's parameters as SGLang does before it builds a grammar from them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A count is trusted only if every scheduler wrote it after the cancel. Peer repor
 lasting excess raises an alarm.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

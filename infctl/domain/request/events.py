@@ -1,7 +1,5 @@
 """Events and effects of the request state machine. Recordings store these class names. Times are monotonic seconds."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from infctl.domain.ids import Epoch

@@ -1,8 +1,6 @@
 """Maps a failed attempt to a `Cause`: from the launch's fault notice if there is one, else from how the connection
 ended."""
 
-from __future__ import annotations
-
 from infctl.domain.causes import Cause, parse_cause
 from infctl.domain.request.events import Break
 

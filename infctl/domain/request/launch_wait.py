@@ -1,7 +1,5 @@
 """Decides whether a request without a worker waits for a launch that is on its way (ADR 23)."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import IntEnum

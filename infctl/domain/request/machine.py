@@ -11,8 +11,6 @@ another epoch or launch are dropped; tokens are delivered exactly once and in or
 Committed tokens are discarded only to restart a request whose output no client has seen.
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from infctl.domain.backoff import backoff_delay

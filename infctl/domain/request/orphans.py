@@ -5,8 +5,6 @@ window ends; a gateway that still responds is not gone, whatever the store says 
 because engines abort by prefix.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

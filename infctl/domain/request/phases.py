@@ -1,7 +1,5 @@
 """The phases of a request, importable without its state machine."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -4,8 +4,6 @@ A request gets a mark each time that it is a likely cause. With one it is a susp
 So one that crashes engines in its prefill is refused after two crashes, and any other after four.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.backoff import backoff_delay

@@ -4,8 +4,6 @@ A scheduler reports only between steps, and one step can prefill for seconds. Th
 counters; until they give one, the worker is assumed to be slow.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 CHUNK = 16384  # tokens: the most that engines prefill in one step

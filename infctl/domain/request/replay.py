@@ -5,8 +5,6 @@ penalties and the like are restored by the engine plugin, which is told how many
 Features that cannot be carried over are detected at admission (`replayability`), not at the time of the fault.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.model import Contract

@@ -5,8 +5,6 @@ A worker is stalled when none of its streams has had a token for the stall time,
 with one long step such as a prefill or a compile.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -5,8 +5,6 @@ has its move prepared early, because that can be dropped. A request that may its
 stall the next worker too. A request that cannot be moved stays: the worker may wake up.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

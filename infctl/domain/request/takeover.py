@@ -5,13 +5,8 @@ with a live lease. A refused connection means that the owner is gone, so takeove
 higher term still fences the old owner (R3), which wastes work but loses no token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class OwnerProbe(StrEnum):
@@ -40,7 +35,7 @@ def judge(probe: OwnerProbe, *, leased: bool) -> TakeoverAction:
     return TakeoverAction.TAKE
 
 
-def join_segments(segments: Iterable[tuple[int, int, Sequence[T]]], term: int) -> list[T]:
+def join_segments[T](segments: Iterable[tuple[int, int, Sequence[T]]], term: int) -> list[T]:
     """Join `(term, start, ids)` segments into the committed ids, or per-token values, as of `term`.
 
     Each term rewrites the stream from 0, so only the newest is used. Everything after a gap is dropped.

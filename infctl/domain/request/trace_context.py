@@ -3,8 +3,6 @@
 Invariant: a formatted header is always well-formed, whatever the client sent.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from hashlib import blake2b

@@ -4,8 +4,6 @@ Engines report no progress of a transfer. So its time counts only while nothing 
 worker has computed all that was ahead of the request, and the decode worker has memory for it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 SLOW_TRANSFER = 1000.0  # tokens a second: about 2.5 Gbit/s for a model with 70B parameters

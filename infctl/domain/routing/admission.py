@@ -5,8 +5,6 @@ fairly between keys; a request that would wait too long is rejected at once, wit
 its limits on requests and prompt tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -3,10 +3,7 @@
 Invariant: results equal those of `pairs.serving` and `pairs.route`, which take milliseconds with a thousand groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from infctl.domain.model import Endpoint, Role, Variant
 from infctl.domain.routing.pairs import Route, answering, route, serving, undivided
@@ -17,8 +14,6 @@ from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, choos
 MAX_CACHE_ENTRIES = 1024  # cache size; bounded because clients choose group and adapter names
 
 Able = list[Endpoint] | NoRoute
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 
 class Candidates:
@@ -122,7 +117,7 @@ class Candidates:
         return remaining or NoRoute.NONE_READY
 
 
-def _remember(cache: dict[Key, Value], key: Key, value: Value) -> Value:
+def _remember[Key, Value](cache: dict[Key, Value], key: Key, value: Value) -> Value:
     if len(cache) >= MAX_CACHE_ENTRIES:
         cache.clear()
     cache[key] = value

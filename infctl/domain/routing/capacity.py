@@ -6,8 +6,6 @@ steps in between. Or it loads them from the KV store. The slowest group decides.
 slots and KV capacity, and assumes no rate that was not measured.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Decides when the output of a running answer is put into the KV store. Pure."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ its first token or for `TRIAL_SECONDS`. Until a request completes, each open per
 The history expires after `HISTORY_SECONDS`. Callers do not report client errors.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from infctl.domain.backoff import backoff_delay

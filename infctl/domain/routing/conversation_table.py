@@ -4,8 +4,6 @@ Invariants: it holds only hashes, and at most `MAX_CONVERSATIONS`. A wrong entry
 wrong answer (R9). Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence

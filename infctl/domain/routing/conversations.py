@@ -4,8 +4,6 @@ Costs and gains are in seconds that one conversation loses or wins. A prefill co
 it delays, because SGLang prefills before it decodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from statistics import fmean, median_low

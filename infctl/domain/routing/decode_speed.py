@@ -4,8 +4,6 @@ A decode step costs a fixed time, plus some for each request and each context to
 most twice as long. Invariant: a worker is slow only by the factor that its load cannot explain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Decides when and where a stream's move is tried again after targets have failed its slices. Pure."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ wait is lifted to the counter of the last one served, so idle time earns no cred
 for the same workers: the last one may have been served elsewhere.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import insort

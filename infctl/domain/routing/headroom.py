@@ -4,8 +4,6 @@ Coarser than `capacity`, which `infctl plan` uses: it sums the survivors' slots,
 is optimistic, so an alert based on it is not a false alarm.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The engine names each page, often a single token, by a hash of its own. Events g
 of the page before them, so a page whose predecessor was never seen cannot be translated and is left out (R9).
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Sequence

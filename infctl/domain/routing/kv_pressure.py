@@ -4,8 +4,6 @@ A few long outputs can fill the cache. A decode worker then rejects nothing: it 
 occupy the prefill worker. So new requests wait at the gateway until that queue drains, then ramp up gradually.
 """
 
-from __future__ import annotations
-
 
 def limit(before: int | None, load: int, capacity: int, *, cramped: bool) -> int | None:
     """Return the request limit until the next poll; None if the worker's `capacity` applies."""

@@ -1,7 +1,5 @@
 """Decides how many requests a group gets once crashes have followed load (ADR 37). Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load

@@ -5,8 +5,6 @@ template; both workers of a pair can serve the request, and a new request needs 
 not passed its canary gets a request only if nothing else could serve it, and one that answered wrongly never does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum, auto

@@ -4,8 +4,6 @@ The loss of a single host does not count. Workers get the benefit of the doubt f
 a while, or unreachable groups would get requests forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf

@@ -4,8 +4,6 @@ In a queue that is longer than that, every request starts too late to finish, so
 Invariant: without several hang-ups that only the queue explains, nothing is refused.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Invariants: a report is valid for `STALE_SECONDS`. While this gateway's own repo
 counts only its own load. A gateway may always fill its own share of a group, whatever its peers use.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

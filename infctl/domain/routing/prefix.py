@@ -4,8 +4,6 @@ A hash covers its block and all tokens before it. It is Python's hash of a tuple
 process, and twice as fast as packing the ids for a digest. A collision costs only a cache miss on the engine.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from functools import lru_cache

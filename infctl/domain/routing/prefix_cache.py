@@ -4,8 +4,6 @@ Invariants: its memory is bounded; a removal never deletes a block that was sent
 monotonic seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Sequence

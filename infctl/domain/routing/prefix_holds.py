@@ -1,7 +1,5 @@
 """The prompt blocks that running and arriving streams hold in one KV cache. A shared block is held once."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 

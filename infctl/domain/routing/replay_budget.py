@@ -3,8 +3,6 @@
 A replay prefills the prompt and the committed tokens again. `slices` paces that on each target.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from infctl.domain.routing.admission import RANK, Priority

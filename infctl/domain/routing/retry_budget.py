@@ -4,8 +4,6 @@ Up to five gateways together retry as often as one alone; each further one adds 
 the number of its peers gets only the floor.
 """
 
-from __future__ import annotations
-
 MIN_RATE = 0.2  # retries per second
 CLUSTER_RATE = 1.0  # for all gateways together
 BURST_SECONDS = 20.0  # of budget that can be saved up

@@ -4,8 +4,6 @@ The older digest covers only the sizes of sharded weights, so a fine-tune shares
 stands for a content revision only where the path of the files is the same too, and only one revision was seen there.
 """
 
-from __future__ import annotations
-
 MAX_REVISIONS = 1024
 
 

@@ -3,8 +3,6 @@
 Callers pass only endpoints that have their group's highest generation, no fault notice, and are not quarantined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ Invariants: a request is shed with all its choices, only if none of them has sta
 fits. The lowest class goes first, and within it the newest request of the key with the most waiting tokens.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter

@@ -5,8 +5,6 @@ A context that is too long for a round goes in slices: requests for a growing pr
 stream switches to the target when the rest fits a round or, if its source is still alive, is only a short tail.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto

@@ -1,7 +1,5 @@
 """How much work an engine gets: what it can run, and a margin that keeps its batches full (ADR 19)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Invariant: a spare serves exactly while its role lacks a ready replica that no earlier spare, by name, makes up for.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Invariants: the level stays between zero and `burst`; a clock that stops or steps back adds nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 

@@ -1,7 +1,5 @@
 """How gateways gather evidence about a template on trial: its share of requests, and probes where those are few."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from infctl.domain.model import Endpoint, Role

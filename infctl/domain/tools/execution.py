@@ -4,8 +4,6 @@ Invariant: a call is granted again only if its tool is idempotent, its executor 
 has released it. A recorded success or failure is final.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """A tool call's idempotency key: the id of its stream and its number in that stream."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

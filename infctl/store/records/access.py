@@ -1,7 +1,5 @@
 """Who may use a cluster that `infctl cluster init` has made. Secrets are stored only as their SHA-256."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.store.codec import Record

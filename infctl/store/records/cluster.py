@@ -1,7 +1,5 @@
 """The records of nodes, pools, groups, launches, endpoints, streams and events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

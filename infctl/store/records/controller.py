@@ -1,7 +1,5 @@
 """Records of the controller and of the operator's commands to it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.domain.operations.planner.spec import HostFailure, Move, Sleep

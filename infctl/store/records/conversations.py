@@ -1,7 +1,5 @@
 """What gateways tell each other about conversations: part of a gateway's record."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """What a gateway reports about itself and its load."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Values that change with every sample (temperature, memory, counters) are read from the daemon instead.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.store.codec import Record

@@ -1,7 +1,5 @@
 """Records about engines' container images (ADR 24)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.store.codec import Record

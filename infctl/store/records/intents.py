@@ -1,7 +1,5 @@
 """Records of operator intents, their statuses, group holds and disruptions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

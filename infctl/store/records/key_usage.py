@@ -1,7 +1,5 @@
 """A gateway's recent usage by API key, as part of its record."""
 
-from __future__ import annotations
-
 import msgspec
 
 

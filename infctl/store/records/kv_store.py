@@ -1,7 +1,5 @@
 """A pool's shared KV store. Only these settings are in etcd; everything about blocks is in the store's folder."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 

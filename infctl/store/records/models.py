@@ -1,7 +1,5 @@
 """Records about the weights that nodes hold (ADR 34)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.store.codec import Record

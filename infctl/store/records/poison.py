@@ -1,7 +1,5 @@
 """What gateways have learnt from crashes: which requests cause them, and which load (ADR 37)."""
 
-from __future__ import annotations
-
 import contextlib
 
 from infctl.store.codec import Record

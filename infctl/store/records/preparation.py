@@ -1,7 +1,5 @@
 """A move that is being prepared: part of a stream's record."""
 
-from __future__ import annotations
-
 import msgspec
 
 

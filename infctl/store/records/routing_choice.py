@@ -1,7 +1,5 @@
 """Why an attempt went to its group: part of a stream's record."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The settings that all hosts of a cluster share (ADR 41). They hold secrets, so only admins may read them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The service level objectives as stored in the cluster policy."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.domain.operations.slo import DEFAULTS, RETENTION_SECONDS, Indicator, Objective

@@ -3,8 +3,6 @@
 All share the lease of the stream's record.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

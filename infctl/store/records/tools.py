@@ -1,7 +1,5 @@
 """The records of the tool ledger, and how to read them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The KV transfer of an attempt on a prefill/decode pair: part of a stream's record."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """Current cluster problems for the dashboard's summary, most severe first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

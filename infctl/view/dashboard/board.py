@@ -3,8 +3,6 @@
 Invariant: an update costs time proportional to the change, not to the cluster. Rows of hidden views stay current.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from infctl.view.dashboard.history import History

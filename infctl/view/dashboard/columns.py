@@ -1,7 +1,5 @@
 """Dashboard columns for groups, and for streams and GPUs, which include live values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime

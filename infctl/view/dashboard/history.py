@@ -1,7 +1,5 @@
 """Recent latency and throughput of each group, for sparklines. Bounded, and dropped with the group."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """One dashboard line for each rollout and intent in progress, whoever started it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

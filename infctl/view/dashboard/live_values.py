@@ -3,8 +3,6 @@
 Values expire, so a stale one is shown as unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Dashboard rows. Where objects are numerous, a row builds its document only when it is displayed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

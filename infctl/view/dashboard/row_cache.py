@@ -1,7 +1,5 @@
 """Incrementally updated rows for streams and GPUs, of which thousands can change per second."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from infctl.view.dashboard.row import GpuRow, Row, StreamRow

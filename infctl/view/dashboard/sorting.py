@@ -3,8 +3,6 @@
 Tables often have 20,000 rows and are sorted interactively, so per-row work avoids extra function calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime

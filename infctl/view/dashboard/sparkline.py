@@ -1,7 +1,5 @@
 """Sparklines and usage bars."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 BARS = "▁▂▃▄▅▆▇█"

@@ -1,7 +1,5 @@
 """The dashboard's summary: cluster size, load, recovery and alerts."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Lookups and formatting shared by the `describe` and `explain` pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`infctl describe endpoint`: whether gateways route to it, and why not."""
 
-from __future__ import annotations
-
 from infctl.view.describe.context import STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.page import Page
 from infctl.view.humanize import short

@@ -1,7 +1,5 @@
 """`infctl describe event`: an event and the others that belong to the same fault."""
 
-from __future__ import annotations
-
 import json
 
 from infctl.view.describe.context import PageContext

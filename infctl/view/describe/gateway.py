@@ -1,7 +1,5 @@
 """`infctl describe gateway`: liveness, age of its routing table, and load."""
 
-from __future__ import annotations
-
 from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.view.describe.context import GATEWAY_SILENT, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.page import Page

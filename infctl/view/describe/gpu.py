@@ -1,7 +1,5 @@
 """`infctl describe gpu`: identity, state, findings, groups and suggested actions."""
 
-from __future__ import annotations
-
 from infctl.domain.gpu.types import GpuState
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page

@@ -1,7 +1,5 @@
 """`infctl describe group`: phase, last reported status, and why the group is not ready."""
 
-from __future__ import annotations
-
 from infctl.domain.engine.embedding import task_of
 from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, GroupStatus
 from infctl.view.describe.context import MAX_ROWS, STREAM_HEADS, PageContext, count, stream_rows

@@ -1,7 +1,5 @@
 """The lines of `infctl describe` on how long requests wait for a pool's next launch."""
 
-from __future__ import annotations
-
 from infctl.domain.model import EndpointState
 from infctl.store.launch_forecast import forecast_launch
 from infctl.store.records.cluster import PoolSpec

@@ -1,7 +1,5 @@
 """`infctl describe model`: where its weights are, and who needs them."""
 
-from __future__ import annotations
-
 from infctl.store.model_use import find_users
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page

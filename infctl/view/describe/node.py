@@ -1,7 +1,5 @@
 """`infctl describe node`: daemon liveness, host details and the groups placed on it."""
 
-from __future__ import annotations
-
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.gpu import FINDING_HEADS, finding_rows
 from infctl.view.describe.page import Page

@@ -1,7 +1,5 @@
 """The content of a `describe` or `explain` page, independent of how it is rendered."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field

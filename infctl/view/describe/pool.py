@@ -1,7 +1,5 @@
 """`infctl describe pool`: ready and required groups, replicas, the rollout, budgets and the canary."""
 
-from __future__ import annotations
-
 from infctl.domain.operations.planner.spec import Host
 from infctl.store.records.cluster import KnownAnswer
 from infctl.view.describe.context import PageContext, count

@@ -1,7 +1,5 @@
 """Maps each kind to the function that builds its `describe` page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from infctl.view.describe import endpoint, event, gateway, gpu, group, model, node, pool, stream, verdict

@@ -3,8 +3,6 @@
 Invariant: no information is conveyed by style alone, and control characters in untrusted text are escaped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from infctl.view.describe.page import Page, Table

@@ -1,7 +1,5 @@
 """`infctl describe stream`: placement, recovery contract, history and outcome."""
 
-from __future__ import annotations
-
 from infctl.store.records.cluster import StreamRecord
 from infctl.store.records.preparation import PreparationRecord
 from infctl.view.describe.context import PageContext, count, is_live

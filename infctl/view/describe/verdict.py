@@ -1,7 +1,5 @@
 """`infctl describe verdict`: a refused request or a load limit, and the crashes behind it."""
 
-from __future__ import annotations
-
 from infctl.store.records.poison import PoisonRecord
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page

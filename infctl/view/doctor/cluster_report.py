@@ -1,18 +1,16 @@
 """The report of `infctl doctor`, and the order in which its checks are printed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
 from infctl.view.models.base import View
 
 # duplicated from view.models.resources, which is slow to import
-ApiVersion: TypeAlias = Literal["infctl/v1"]
-AnswerWord: TypeAlias = Literal["ok", "warn", "bad"]
+type ApiVersion = Literal["infctl/v1"]
+type AnswerWord = Literal["ok", "warn", "bad"]
 
 ORDER: tuple[AnswerWord, ...] = ("bad", "warn", "ok")
 HEADS = ("RESULT", "CHECK", "MESSAGE")

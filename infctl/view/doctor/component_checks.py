@@ -1,7 +1,5 @@
 """`infctl doctor` checks on nodes, gateways and the operations that they carry out. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from infctl.domain.operations.intents import CLOSED, FOR_DAEMONS, IntentKind

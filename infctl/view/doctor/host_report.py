@@ -1,19 +1,17 @@
 """The report of `infctl node doctor`, and the order in which its checks are printed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
 from infctl.view.models.base import View
 
 # duplicated from view.models.resources, which is slow to import
-ApiVersion: TypeAlias = Literal["infctl/v1"]
+type ApiVersion = Literal["infctl/v1"]
 API_VERSION: ApiVersion = "infctl/v1"
-AnswerWord: TypeAlias = Literal["ok", "bad", "unknown"]
+type AnswerWord = Literal["ok", "bad", "unknown"]
 
 # failures come last, next to the prompt
 ORDER: tuple[AnswerWord, ...] = ("ok", "unknown", "bad")

@@ -1,7 +1,5 @@
 """The doctor's checks of a request store on Valkey or Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from infctl.ports.request_store import PrimaryStatus

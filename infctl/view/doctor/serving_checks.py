@@ -1,7 +1,5 @@
 """`infctl doctor` checks on whether pools serve, and on the groups that do not. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from infctl.domain.causes import traits

@@ -1,7 +1,5 @@
 """Checks that the hosts of a cluster from `infctl cluster init` have the same settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from infctl.store.records.access import CONTROL, Identity

@@ -1,7 +1,5 @@
 """`infctl doctor` checks on the records that daemons and gateways write. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 

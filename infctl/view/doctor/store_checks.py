@@ -1,7 +1,5 @@
 """`infctl doctor` checks on etcd and on certificates. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,9 +1,7 @@
 """Builds the documents that all front ends display from a snapshot, so that they agree on every phase."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -37,7 +35,6 @@ from infctl.view.state.verdicts import list_verdicts
 from infctl.view.state.weights import list_models, state_of
 
 Doc = dict[str, Any]
-T = TypeVar("T")
 
 
 def documents(snapshot: Snapshot, kind: Kind) -> list[Doc]:

@@ -4,8 +4,6 @@ Invariant: the reported changes equal the difference between two full listings. 
 affect are rebuilt; if that set is unknown, all documents of the kind are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum

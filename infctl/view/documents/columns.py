@@ -1,7 +1,5 @@
 """Table columns for each kind of object. Cells are formatted from the object's document."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime

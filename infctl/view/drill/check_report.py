@@ -3,12 +3,10 @@
 Invariant: it has only what is listed here, and every text in it has been redacted.
 """
 
-from __future__ import annotations
-
 import platform
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -24,7 +22,7 @@ from infctl.view.state.gpus import gpus_of
 from infctl.view.state.snapshot import Snapshot
 
 PREFIXES = ("nodes", "pools", "groups", "endpoints", "gateways")
-Result: TypeAlias = Literal["passed", "measured", "warning", "skipped", "failed", "stopped"]
+type Result = Literal["passed", "measured", "warning", "skipped", "failed", "stopped"]
 
 
 class StepCheckView(View, frozen=True, kw_only=True):
@@ -164,7 +162,7 @@ def _describe_node(snapshot: Snapshot, name: str) -> CheckedNodeView:
 
 def summarize(results: Iterable[Result]) -> str:
     counts = Counter(results)
-    return ", ".join(f"{counts[result]} {result}" for result in get_args(Result) if counts[result])
+    return ", ".join(f"{counts[result]} {result}" for result in get_args(Result.__value__) if counts[result])
 
 
 def build_document(

@@ -1,7 +1,5 @@
 """Drill reports as JUnit XML for CI systems, one test case per drill and one per skipped check."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from xml.sax.saxutils import escape, quoteattr
 

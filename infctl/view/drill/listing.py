@@ -1,7 +1,5 @@
 """The list of available drills, each with its latest result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

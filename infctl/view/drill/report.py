@@ -1,7 +1,5 @@
 """The drill report document, as it is stored, printed and charted."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Trends across drill runs: latest verdict, pass count and a sparkline of pauses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A fault without a measurement is left out, never shown as free: an older gateway may have recorded it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 Invariant: every signal comes from a record in etcd. No signals means that nothing recorded blocks routing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 

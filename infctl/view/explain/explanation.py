@@ -1,7 +1,5 @@
 """The result of `infctl explain`: a verdict, the signals behind it and, for a stream, its migrations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Invariant: it includes only records that carry the id of the fault or its cause,
 fault ended. Expired records are reported as missing, never guessed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import datetime

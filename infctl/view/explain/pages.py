@@ -1,7 +1,5 @@
 """`infctl explain` for endpoints and nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

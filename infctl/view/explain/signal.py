@@ -1,7 +1,5 @@
 """A recorded reason why a group or node is unavailable."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

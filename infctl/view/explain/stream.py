@@ -1,7 +1,5 @@
 """`infctl explain stream/ID`: why a stream is on its group, whether it migrated, and where it could go now."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.model import Role

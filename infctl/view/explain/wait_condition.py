@@ -1,7 +1,5 @@
 """Parses and evaluates the conditions of `infctl wait` against a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """GPU incidents: the daemon's records, the JSON documents and the page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -115,6 +113,6 @@ def _format_time(moment: float) -> str | None:
     """Format epoch seconds as RFC 3339 UTC; None if zero or invalid."""
     try:
         time = datetime.fromtimestamp(moment, UTC)
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return None
     return time.isoformat(timespec="milliseconds").replace("+00:00", "Z") if moment else None

@@ -3,8 +3,6 @@
 Invariant: a value that the driver does not report is omitted or shown as unknown, never as zero.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.gpu.sample import NOT_SUPPORTED, GpuSample

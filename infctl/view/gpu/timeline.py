@@ -5,8 +5,6 @@ stream that left a launch which the fault ended (a gateway may notice before the
 never enough.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from infctl.domain.request.events import Break

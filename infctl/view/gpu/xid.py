@@ -1,8 +1,6 @@
 """Documents of `infctl xid`: the meaning of an Xid, and parsed kernel log lines."""
 
-from __future__ import annotations
-
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
@@ -12,7 +10,7 @@ from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl.view.models.base import View
 
 # duplicated from view.models.resources, which is slow to import
-ApiVersion: TypeAlias = Literal["infctl/v1"]
+type ApiVersion = Literal["infctl/v1"]
 API_VERSION: ApiVersion = "infctl/v1"
 
 

@@ -1,7 +1,5 @@
 """The base class of all document types."""
 
-from __future__ import annotations
-
 import msgspec
 
 

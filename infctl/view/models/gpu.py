@@ -1,7 +1,5 @@
 """The GPU-related parts of JSON documents."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.view.models.base import View

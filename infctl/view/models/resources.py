@@ -4,9 +4,7 @@ Invariant: keys are camelCase, durations are seconds with the unit in the name, 
 is always present, null if unknown. Fields are never removed.
 """
 
-from __future__ import annotations
-
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from infctl.view.kinds import Kind
 from infctl.view.models.base import View
@@ -50,7 +48,7 @@ class HostPartView(View, frozen=True, kw_only=True):
     since: str | None
 
 
-ApiVersion: TypeAlias = Literal["infctl/v1"]
+type ApiVersion = Literal["infctl/v1"]
 API_VERSION: ApiVersion = "infctl/v1"
 
 
@@ -405,7 +403,7 @@ class ModelView(View, frozen=True, kw_only=True, tag_field="kind", tag="Model"):
     status: ModelStatusView
 
 
-AnyView: TypeAlias = (
+type AnyView = (
     NodeView
     | GpuView
     | PoolView

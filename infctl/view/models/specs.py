@@ -4,11 +4,9 @@ A field is declared in its record. The views, their schemas and the conversions 
 this file names only the fields that differ between a record and its document.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, get_type_hints
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -92,11 +90,10 @@ class _SpecView(View, frozen=True):
         def __getattr__(self, key: str) -> Any: ...
 
 
-V = TypeVar("V", bound=_SpecView)
 _VIEW_TYPES: dict[type, type[_SpecView]] = {}  # by record type
 
 
-def _derived_from(record_type: type, section: str = "") -> Callable[[type[V]], type[V]]:
+def _derived_from[V: _SpecView](record_type: type, section: str = "") -> Callable[[type[V]], type[V]]:
     """Add the record's fields to a view, after those that it declares to give them another type, default or order."""
 
     def add_fields(declared: type[V]) -> type[V]:
@@ -115,7 +112,7 @@ def _derived_from(record_type: type, section: str = "") -> Callable[[type[V]], t
     return add_fields
 
 
-def _to_view(view_type: type[V], record: Any, section: str = "", /, **values: Any) -> V:
+def _to_view[V: _SpecView](view_type: type[V], record: Any, section: str = "", /, **values: Any) -> V:
     """Build a view from `values` and the record's other fields."""
     for field in spec_fields(record.__class__):
         if field.section == section and field.key not in values:

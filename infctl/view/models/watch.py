@@ -1,9 +1,5 @@
 """Types of the JSON lines that `-w` prints, distinguished by `type`."""
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 from infctl.view.models.base import View
 from infctl.view.models.resources import AnyView
 
@@ -38,4 +34,4 @@ class DisconnectedLine(View, frozen=True, kw_only=True, tag_field="type", tag="D
     reason: str
 
 
-WatchLine: TypeAlias = AddedLine | ModifiedLine | DeletedLine | BookmarkLine | DisconnectedLine
+type WatchLine = AddedLine | ModifiedLine | DeletedLine | BookmarkLine | DisconnectedLine

@@ -4,8 +4,6 @@ Invariant: each action appears once, whether its intent, its event or both are s
 daemons, gateways and the controller are excluded.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

@@ -5,8 +5,6 @@ rate or KV cache size is assumed to match the slowest and smallest in its pool. 
 stream's gateway knew of when it routed the stream.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

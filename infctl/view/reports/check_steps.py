@@ -3,8 +3,6 @@
 Invariant: a step passes only if the check that it is named after has run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median

@@ -1,7 +1,5 @@
 """The document and text of `infctl controller status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

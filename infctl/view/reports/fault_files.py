@@ -4,8 +4,6 @@ Invariant: the files contain no keys, passwords, addresses or names of people. E
 placeholder in every file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The documents and the page of `infctl kv`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

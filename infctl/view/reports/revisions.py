@@ -1,7 +1,5 @@
 """The documents and table of `infctl rollout history`."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from infctl.view.humanize import age, some_of

@@ -1,7 +1,5 @@
 """Documents and tables of `infctl slo`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The documents and the page of `infctl tools`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """How much of the caches live conversations need, from the reports of all gateways."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

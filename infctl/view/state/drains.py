@@ -1,7 +1,5 @@
 """The status, age and restarts of groups and the phase of nodes, as all views show them; intents in progress."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from infctl.domain.operations.intents import CLOSED

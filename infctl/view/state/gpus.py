@@ -4,8 +4,6 @@ Invariant: while a node's daemon is not responding, the state of its GPUs is unk
 findings are still shown.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.errors import NotFound, UsageError

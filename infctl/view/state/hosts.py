@@ -1,7 +1,5 @@
 """The per-host state of multi-host groups."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.store.records.cluster import GroupSpec, Host, RankPart

@@ -1,7 +1,5 @@
 """Judges whether a pool gains anything from its KV store, for `infctl kv status` and `infctl doctor`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.store.records.cluster import EndpointRecord

@@ -1,7 +1,5 @@
 """Selects nodes by their node.yaml labels, which stay in the node's status while its daemon is down."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from infctl.domain.errors import UsageError

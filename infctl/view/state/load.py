@@ -1,7 +1,5 @@
 """A group's current load, aggregated from the reports of all gateways."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.operations.disruption import count_complete_workers

@@ -1,7 +1,5 @@
 """Checks a node's recorded status for problems that block new launches."""
 
-from __future__ import annotations
-
 from infctl.view.state.snapshot import Snapshot
 
 

@@ -1,7 +1,5 @@
 """Why a group takes no requests at present, from the reports of its daemon, its hosts and the gateways."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """What keeps pools from running as their specs say. `doctor`, `describe` and the dashboard report the same problems."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Applies etcd key changes to a snapshot. All views get their records through it, so they cannot disagree."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.store.codec import decode

@@ -1,7 +1,5 @@
 """Which groups run an older spec, and which belong to the controller. A group is never called outdated on a guess."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

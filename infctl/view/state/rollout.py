@@ -3,8 +3,6 @@
 Invariant: a status counts only if the controller wrote it for the pool's latest spec and rollout record.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.causes import Cause, traits

@@ -1,7 +1,5 @@
 """The cluster's records at one etcd revision."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from infctl.store.launch_forecast import LaunchTime

@@ -1,7 +1,5 @@
 """The gateways' verdicts on crashes that an operator should know of, and their wording in all views."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The weights that nodes report, by model."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from infctl.store.records.models import ModelCopy

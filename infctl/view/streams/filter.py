@@ -1,7 +1,5 @@
 """Selects streams by name, placement, state and client, for both listing and bulk commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime

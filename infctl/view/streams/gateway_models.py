@@ -1,7 +1,5 @@
 """Stream types of the gateway's read-only API. Unknown fields from newer gateways are ignored."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Predicts from etcd records which groups each stream could migrate to. Gateways make the actual decision."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

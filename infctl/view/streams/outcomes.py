@@ -1,7 +1,5 @@
 """The JSON output of `infctl migrate` and `infctl cancel`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

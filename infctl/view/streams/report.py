@@ -3,8 +3,6 @@
 Values that could not be queried are null, never estimated.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

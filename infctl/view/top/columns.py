@@ -1,7 +1,5 @@
 """The columns of `infctl top`, which the dashboard also uses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any

@@ -4,8 +4,6 @@ Invariant: counts are summed over all live gateways, latencies are the slowest g
 null, never 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from typing import Any

@@ -1,7 +1,5 @@
 """The demo passes for each fault, and fails with each of three sabotaged gateways."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Incident exports and SLO reports describe a real fault, even after its gateway has exited."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

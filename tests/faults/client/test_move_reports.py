@@ -1,7 +1,5 @@
 """The CLI shows a move while it is being prepared, and its cost to other streams as their clients saw it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The SDK delivers one complete response from a real gateway, however often the connection is cut."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

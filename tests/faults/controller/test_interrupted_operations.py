@@ -1,7 +1,5 @@
 """Operations whose daemon, which also runs the controller, is killed: each ends, and leaves nothing that blocks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The daemon that runs the controller is killed or frozen during a rollout under load; it works with etcd roles."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

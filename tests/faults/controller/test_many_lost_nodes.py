@@ -1,7 +1,5 @@
 """Two of four nodes die together, with their engines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """`infctl drain node/n` on nodes with groups of the controller."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

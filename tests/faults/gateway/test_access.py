@@ -1,7 +1,5 @@
 """Authentication, per-key limits and isolation between the clients of a real gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Invalid requests get a clear error over real HTTP, and the cluster keeps serving."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Cache-aware routing on simulated engines, with their KV events passing through a real daemon to two gateways."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

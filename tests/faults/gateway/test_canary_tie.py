@@ -1,7 +1,5 @@
 """Two groups that load side by side and answer differently both serve, until a third decides."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.clients.stream_client import body, until, watch

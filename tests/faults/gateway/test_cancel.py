@@ -1,7 +1,5 @@
 """Cancel and migrate streams at any moment and at any gateway, and check that the engines become idle."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Chats through the official OpenAI client while workers die, freeze or reject the request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

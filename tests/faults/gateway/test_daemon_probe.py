@@ -1,7 +1,5 @@
 """Without news from etcd, a gateway still stops routing to a terminated or unregistered worker (R5)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

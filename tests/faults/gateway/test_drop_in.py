@@ -1,7 +1,5 @@
 """The gateway in the place of SGLang's server: simple parsers, proxies, model names and the other routes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

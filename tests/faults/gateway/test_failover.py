@@ -1,7 +1,5 @@
 """Streams survive killed and frozen processes, as verified by the client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

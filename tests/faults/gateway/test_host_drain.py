@@ -1,7 +1,5 @@
 """`infctl drain node/NAME` includes the gateway NAME, and warns about etcd's quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

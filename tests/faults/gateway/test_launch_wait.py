@@ -1,7 +1,5 @@
 """With `launchWaitSeconds`, the requests of a pool's only group outlive its restart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The wait for a launch, together with takeovers, standby launches, pairs and long prompts."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

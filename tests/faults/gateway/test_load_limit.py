@@ -1,7 +1,5 @@
 """Engines that crash under load get less of it, and no request is blamed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

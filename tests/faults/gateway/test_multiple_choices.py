@@ -1,7 +1,5 @@
 """Multiple choices, log probabilities and echo: each choice fails over independently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

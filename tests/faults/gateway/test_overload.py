@@ -1,7 +1,5 @@
 """Under overload, each request is either served completely or rejected promptly."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What cannot fit, and media that name a worker's files, are refused before any worker sees them."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Commands work with a gateway whose certificate has only a DNS name and comes from a CA that they do not know."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

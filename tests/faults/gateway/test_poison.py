@@ -1,7 +1,5 @@
 """A request that crashes engines costs few of them and is then refused, while the others complete."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A poison request gains nothing from the load around it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

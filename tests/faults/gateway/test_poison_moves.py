@@ -1,7 +1,5 @@
 """No replay, drain or half of a pair carries a request that crashes engines from one to the next."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

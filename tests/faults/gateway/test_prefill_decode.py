@@ -1,7 +1,5 @@
 """Streams on prefill/decode pairs survive the loss of either worker at any stage."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

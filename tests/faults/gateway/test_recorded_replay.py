@@ -1,7 +1,5 @@
 """Replaying the recorded events of a killed rank gives the effects that the gateway and daemon executed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """What cache-aware routing sends to engines: the replica of a data-parallel group, by prefix, salt and pool."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The recovery, priority and deadline options of a request, on real processes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import aiohttp

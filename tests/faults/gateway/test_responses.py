@@ -1,7 +1,5 @@
 """The Responses API through the official OpenAI client, across the death of a worker and of a gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A gateway that is replaced or drained refuses no connection and cuts no stream of an ordinary client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """A client that reconnects gets the rest of its response, with no gap and no repeat."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """A gateway's part in rollouts, without a controller: spares, canaries, the last old group, and its load report."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

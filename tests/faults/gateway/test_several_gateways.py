@@ -1,7 +1,5 @@
 """Two gateways share load and suspicions about four groups, two of which have a LoRA adapter."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

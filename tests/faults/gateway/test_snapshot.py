@@ -1,7 +1,5 @@
 """A gateway that restarts while etcd is down serves from its snapshot, using only workers that pass a probe."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Poison is found, and innocent requests that share its crash are served, whatever happens while they wait."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

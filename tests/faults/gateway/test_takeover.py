@@ -1,7 +1,5 @@
 """When a gateway is killed, frozen or partitioned, its clients resume at another one with no gap or repeat."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

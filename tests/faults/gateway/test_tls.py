@@ -1,7 +1,5 @@
 """A cluster with TLS between its processes: peer authentication and certificate renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Reasoning and tool calls through the official OpenAI client, streamed or not, across a worker failure."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

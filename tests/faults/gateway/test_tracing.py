@@ -1,7 +1,5 @@
 """A request is one trace, also across a failover, as received by a real OTLP collector."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from itertools import pairwise

@@ -120,7 +120,7 @@ async def test_a_higher_class_gets_the_next_turn_and_a_retry_keeps_its_place(tmp
             try:
                 await watch(cluster.url, request, timeout=10)
                 break
-            except (TimeoutError, aiohttp.ClientError):
+            except TimeoutError, aiohttp.ClientError:
                 timeouts += 1
         assert 1 <= timeouts <= 4
 

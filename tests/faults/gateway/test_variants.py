@@ -1,7 +1,5 @@
 """A request has one revision and one tokenizer, goes where it fits, and has the right salt and seed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

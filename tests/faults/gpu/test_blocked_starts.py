@@ -1,7 +1,5 @@
 """A group whose GPUs are unusable reports why it waits, and starts once the cause is gone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The GEMM and all-reduce checks as real processes, with a fake torch and with interpreters that misbehave."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

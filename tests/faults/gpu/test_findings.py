@@ -3,8 +3,6 @@
 The tests share one cluster with a fake NVML and the groups `a` and `b`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The kernel log reader falls back to the journal when it cannot open /dev/kmsg. `journalctl` is faked."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The kernel log reader on real file descriptors: packet pipes, sockets and /dev/kmsg."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

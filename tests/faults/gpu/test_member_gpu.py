@@ -1,7 +1,5 @@
 """GPU faults on a member host of a multi-host group, with two daemons, a gateway and fake GPUs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The NVML monitor and its child process against a fake library that hangs, fails and floods."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

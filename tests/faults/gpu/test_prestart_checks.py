@@ -1,7 +1,5 @@
 """GPU checks before a launch starts. The checks run as processes and return scripted results."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Automatic GPU resets under the reset policy, with fake GPUs and a fake `nvidia-smi`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """From an Xid in the kernel log to the affected launches and streams, with a fake NVML."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

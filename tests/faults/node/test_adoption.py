@@ -1,7 +1,5 @@
 """Engines survive their daemon. The next daemon adopts the live launches and cleans up the dead ones."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Running streams are unaffected when the node daemon is killed and restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """`infctl bump` fences a launch immediately, even if its daemon is frozen, and no stream is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The daemon's own limits are not held against its engines, and a restarted daemon sees what has changed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

@@ -1,7 +1,5 @@
 """`infctl doctor` names the present cause of an outage, and is clean once that has gone."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

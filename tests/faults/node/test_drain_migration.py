@@ -1,7 +1,5 @@
 """A drain migrates running streams before it stops the engine, and clients see one uninterrupted stream."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

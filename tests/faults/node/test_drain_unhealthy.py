@@ -3,8 +3,6 @@
 The drain decides routing and a stall kills nothing. A stopped rank still ends the launch, which completes the drain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Drain, undrain and restart: what clients and operators see, and what is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """A failed group serves again by itself once the cause has gone."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Health checks of a serving launch: what removes it from routing, what kills it, and what is not a fault."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

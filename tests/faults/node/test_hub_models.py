@@ -1,7 +1,5 @@
 """`modelPath` as a Hugging Face model id, against a fake hub."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Starting a launch: the canary quorum, unsupported specs, GPU assignment and rendezvous ports."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

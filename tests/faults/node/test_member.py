@@ -1,7 +1,5 @@
 """The daemon of a member host in a multi-host launch. The test acts as the owner."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """An endpoint's revision and limits come from the content of the weights and from the running engine."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A group that spans several hosts, each with its own daemon, starts and fails as one launch."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Draining and cordoning a node that runs ranks of another node's group."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

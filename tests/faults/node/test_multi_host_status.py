@@ -1,7 +1,5 @@
 """Logs, status and `--once` output for a group that spans two hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A daemon learns of its groups and intents without the controller, and through it from writers that do not notify."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The daemon aborts the engine requests of a frozen gateway, unless another gateway has taken them over."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

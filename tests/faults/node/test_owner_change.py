@@ -1,7 +1,5 @@
 """When a group's owner and member swap roles, the old and the new launch never overlap on a host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -3,8 +3,6 @@
 The hosts have loopback addresses, and the ports of `infctl cluster`. The waits of the rules are shortened.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The daemon's read-only API: launch history, engine logs, and whether a launch is serving."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Replaying the recorded events of a real run gives the effects that the daemon executed (R10)."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

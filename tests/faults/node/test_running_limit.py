@@ -1,7 +1,5 @@
 """The endpoint has the running engine's limit of requests, where that is lower than the spec's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

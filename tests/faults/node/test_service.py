@@ -1,7 +1,5 @@
 """The daemons as services: sd_notify, the watchdog, reload on SIGHUP, log fields and `--once`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

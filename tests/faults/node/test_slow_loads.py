@@ -1,7 +1,5 @@
 """A load that advances is waited for, up to a limit, and launches that never serve are given up."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A standby launch takes over after a crash, and never gets in the way of a cold start."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

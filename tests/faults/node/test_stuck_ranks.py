@@ -1,7 +1,5 @@
 """A rank that survives SIGKILL and holds no GPU delays no launch. `tests/root` has such ranks on a real kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """How the node daemon handles faults of the engine, of etcd and of its own shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """What an operator sees when the engine is too old, too new, or rejects its arguments."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Warm-up spares clients the first-use compiles and never keeps a group from serving."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """`budgets.disruptions: 0` allows no drain."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What rollouts, placement and scaling make of failing templates, bad hosts and bursts, with default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """More of the controller's work under steady load, each on a cluster of its own. See `test_under_load`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

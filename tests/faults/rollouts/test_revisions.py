@@ -1,7 +1,5 @@
 """A revision keeps its names, canary and KV store, and a promotion applies to one rollout."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

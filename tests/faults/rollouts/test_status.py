@@ -1,7 +1,5 @@
 """`infctl rollout status` says what a pool waits for now."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rollouts, scaling and drains under steady load. `Operator.load` fails on any error, cut stream or wrong token."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 

@@ -5,8 +5,6 @@ run on the other group. Prefill and decode round differently, so a replay may fl
 that case the client must have received what the other group generates from the same prefix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

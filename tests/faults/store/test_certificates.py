@@ -1,7 +1,5 @@
 """The daemon and the gateway use an etcd with client certificates and roles, and reload renewed certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

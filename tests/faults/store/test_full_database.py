@@ -1,7 +1,5 @@
 """A dead endpoint is removed even when etcd is over its quota (NOSPACE)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

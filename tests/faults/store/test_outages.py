@@ -1,7 +1,5 @@
 """A cluster keeps serving while etcd is frozen, full, slow or restored from a backup."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -49,5 +49,5 @@ async def test_sessions_store_at_most_twice_their_content(store, sessions):
     distinct = 2 * sessions * 4 * sum(STEPS)
     assert sum(len(key) + len(value) for key, value in stored.items()) <= 2 * distinct
     if sessions == 1:
-        await asyncio.gather(*map(blocks.release, values, values.values()))
+        await asyncio.gather(*map(blocks.release, values, values.values(), strict=True))
         assert (await store.range(prefix)).kvs == ()

@@ -1,7 +1,5 @@
 """The etcd client loses no event and no lease when its server freezes, dies or compacts, on every etcd version."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -4,8 +4,6 @@ With the same token, `etcdctl snapshot restore` keeps the cluster id, so only th
 restored database must not end any lease, and stays rejected after its revision has overtaken the old one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

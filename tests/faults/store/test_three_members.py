@@ -3,8 +3,6 @@
 Failover between members is the client's work, so one etcd version is enough. tests/contract covers every version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

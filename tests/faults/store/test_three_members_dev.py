@@ -1,7 +1,5 @@
 """`infctl dev up --etcd 3` survives the loss of a member, and `dev down` leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Gateway clients do not notice when one of three etcd members dies or freezes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs a function in a new simulation. That takes a fork, because nothing that it replaces is ever put back."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import functools
@@ -17,12 +15,10 @@ import traceback
 import types
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.simulation.system import clocks, files, kernel, loop, network, ordering, processes, seams, threads
 from tests.support.processes.preload import import_everything
-
-T = TypeVar("T")
 
 STUCK_SECONDS = 300.0  # without progress, in real time and at low priority: it spins, or blocks in a real call
 _REPLACEMENTS = {
@@ -94,7 +90,7 @@ def _install(seed: int, folder: Path) -> None:
     ordering.install()
 
 
-def simulate(function: Callable[[], T], seed: int = 0) -> T:
+def simulate[T](function: Callable[[], T], seed: int = 0) -> T:
     """Return the function's result, which must be picklable. Raises SimulationFailed."""
     prepare()
     sys.stdout.flush()

@@ -1,7 +1,5 @@
 """Clocks and random numbers that the simulation controls. Code takes no time."""
 
-from __future__ import annotations
-
 import datetime as dates
 import os
 import random

@@ -1,7 +1,5 @@
 """The program `etcd` of the simulation: one member, which serves a `MemoryStore`. Its data outlive the process."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import bisect

@@ -1,7 +1,5 @@
 """A private /proc, /sys and /dev/shm, and descriptors that are closed when their process ends. Other files are real."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

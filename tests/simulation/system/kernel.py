@@ -4,8 +4,6 @@ Each thread is a greenlet, and runs until it waits. Time advances only when all 
 later, and a killed one runs nothing more, not even its `finally` blocks. A real process holds one simulation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

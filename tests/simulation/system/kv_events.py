@@ -1,7 +1,5 @@
 """Stands in for ZeroMQ between an engine and its daemon. Like a PUB socket, it drops what nobody subscribes to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """asyncio's own event loop, one for each process, which waits in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -4,8 +4,6 @@ TCP becomes abstract Unix sockets, so that epoll and `os.write` work as usual an
 Across a partition, data and connection attempts are held until it ends, as retransmissions would have it.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Gives sets the same order in each run. Python orders them by hash, and hashes most objects by their address."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Starting, signalling and awaiting simulated processes with the usual calls. No real process can be reached."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -3,8 +3,6 @@
 A frame is a call's number, a method or status, and a protobuf message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from functools import partial

@@ -1,7 +1,5 @@
 """All that the simulation changes above the operating system: libraries with threads, and a process's own variables."""
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import functools

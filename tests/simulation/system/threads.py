@@ -1,7 +1,5 @@
 """`threading` and thread pools on the kernel's threads. Events, futures and queues all wait on these locks."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 

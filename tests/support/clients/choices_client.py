@@ -1,7 +1,5 @@
 """A client for streams with several choices: it separates them by index and verifies every event id."""
 
-from __future__ import annotations
-
 import json
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Overloads a gateway's CPU with requests that cost the client and the engines next to nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Steady load from the official OpenAI client, which neither retries nor resumes, on engines that hold long streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The read-only API of a daemon under test: found by its lease key, asked over HTTP; or without its daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

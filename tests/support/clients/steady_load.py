@@ -1,7 +1,5 @@
 """Steady load from an ordinary client, which neither retries nor resumes, and an operator who uses only the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A streaming client that verifies token ids, positions and checksums, and records arrival times."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

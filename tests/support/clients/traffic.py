@@ -3,8 +3,6 @@
 A request counts as served only if it gets status 200, all requested tokens and `[DONE]`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ All are real processes, and specs are applied with `infctl apply`. Leaving the c
 whatever the test killed or froze.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A private dev cluster, and helpers that run drills on it through the CLI."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

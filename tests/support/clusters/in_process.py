@@ -1,7 +1,5 @@
 """A whole gateway inside the test's process, on an in-memory store. Its ports are closed and its tasks do not run."""
 
-from __future__ import annotations
-
 import dataclasses
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

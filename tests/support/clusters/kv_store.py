@@ -1,7 +1,5 @@
 """Helpers for clusters whose pool has a shared KV store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Long timers for clusters in which a pause caused by a busy machine must not count as a fault."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts several node daemons on loopback, each acting as a host, for groups that span hosts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path

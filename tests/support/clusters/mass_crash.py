@@ -1,7 +1,5 @@
 """Kills a group under many long streams, beside bystanders on the only other group. For the simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

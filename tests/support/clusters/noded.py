@@ -1,7 +1,5 @@
 """Starts a real node daemon and etcd for one test, with simulated engines, and cleans up afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -12,7 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,15 +29,13 @@ from tests.support.processes.containers import remove_cgroups
 from tests.support.processes.leftovers import Footprint, footprint, nothing_left, sweep
 from tests.support.store.etcd import BINARIES, LiveEtcd, live_etcd, store_on
 
-T = TypeVar("T")
-
 QUICK = Restart(first_delay=0.2, max_delay=0.5, attempts=20, load_deadline=30.0, canary_deadline=20.0)
 START_S = 60.0  # a daemon, an engine and a canary, each of which starts a python, beside whatever else runs here
 LIMITS = {"loadsPollSeconds": 0.4, "stallSeconds": 1.2, "probeSeconds": 0.3, "leaseTtlSeconds": 3}
 CALM = {"stallSeconds": 10.0, "probeSeconds": 5.0, "leaseTtlSeconds": 60}  # a busy machine is no fault
 
 
-async def until(what: Callable[[], Awaitable[T | None]], seconds: float = 25.0, why: str = "") -> T:
+async def until[T](what: Callable[[], Awaitable[T | None]], seconds: float = 25.0, why: str = "") -> T:
     """The first true answer, or a failed test: after `seconds`, and not before `PATIENCE`."""
     seconds = max(seconds, PATIENCE)
     began = time.monotonic()

@@ -1,7 +1,5 @@
 """A pool of one group whose requests wait for its next launch."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The drills' cluster of prefill/decode pairs, and the faults in each window of a request. Both engines run these."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Runs `infctl serve` and other commands as a user does, with state and contexts in a folder of their own."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Waits for a group's standby launch and its processes."""
 
-from __future__ import annotations
-
 import psutil
 
 from infctl.store.records.cluster import StandbyStatus

@@ -1,7 +1,5 @@
 """Writes single intents to cancel or migrate streams; gateways execute them."""
 
-from __future__ import annotations
-
 from infctl.client.connect import actor
 from infctl.client.ops.intents import WrittenIntent
 from infctl.domain.errors import NotFound

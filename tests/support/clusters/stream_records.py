@@ -1,7 +1,5 @@
 """Waits for stream records, which a gateway writes in the background."""
 
-from __future__ import annotations
-
 from tests.support.clients.stream_client import Seen, until
 from tests.support.clusters.cluster import Cluster
 

@@ -1,7 +1,5 @@
 """A cluster of several node daemons whose pool `tiny` has a template, so that the controller makes its groups."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Real embedding and rerank models on SGLang, with and without infctl."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

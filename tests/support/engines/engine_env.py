@@ -1,7 +1,5 @@
 """The environment in which simulated engines import the code under test. Daemons do not pass on PYTHONPATH."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

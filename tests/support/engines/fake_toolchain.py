@@ -1,7 +1,5 @@
 """Stand-ins for what installing SGLang needs: its wheel and a CUDA toolkit."""
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 

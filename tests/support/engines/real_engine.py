@@ -1,7 +1,5 @@
 """Locates the SGLang that `make sglang` installs, and makes it start faster in tests."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

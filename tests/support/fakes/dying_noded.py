@@ -4,8 +4,6 @@ While FILE exists, each write lowers the number in it. At zero, the daemon delet
 Events and the statuses of nodes and groups do not count, because no operation is resumed from them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

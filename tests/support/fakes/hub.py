@@ -1,7 +1,5 @@
 """A stand-in for the Hugging Face hub on loopback: the three routes that a download uses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

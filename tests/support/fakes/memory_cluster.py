@@ -4,13 +4,11 @@ The stand-ins start whatever is specified and drain whatever is asked, without r
 `check` judges the controller alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import structlog
@@ -43,7 +41,6 @@ from tests.support.clients.stream_client import until
 from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
-R = TypeVar("R", bound=Record)
 
 
 class Connection:
@@ -94,7 +91,7 @@ class MemoryCluster:
         self.loading: set[str] = set()  # groups that do not become ready yet
         self.check: Callable[[], None] = lambda: None  # called after each of the daemons' steps
 
-    def all(self, kind: type[R], prefix: str, suffix: str = "") -> dict[str, R]:
+    def all[R: Record](self, kind: type[R], prefix: str, suffix: str = "") -> dict[str, R]:
         """Return the readable records below `prefix`, by the rest of their key without `suffix`."""
         records = {}
         for kv in self.store.under(prefix):

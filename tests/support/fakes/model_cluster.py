@@ -3,8 +3,6 @@
 Its daemons enforce neither `minReady` nor the disruption budget, so that only the planner keeps them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A read-only image registry on loopback, which can hold back its layers."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -6,8 +6,6 @@
 the live attempt again. They are the controls for `epoch-check-off` and `position-check-off`, which let those through.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

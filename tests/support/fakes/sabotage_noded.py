@@ -3,8 +3,6 @@
 python tests/support/fakes/sabotage_noded.py <arguments of infctl-noded>
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A real gateway and etcd in front of engines that the test scripts, and that record every request they get."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

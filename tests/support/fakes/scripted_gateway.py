@@ -1,7 +1,5 @@
 """A fake gateway that serves a predefined stream, and cuts or rejects it where the test says."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct
@@ -126,7 +124,7 @@ class ScriptedGateway:
                 body = await reader.readexactly(int(headers.get("content-length", 0)))
                 self.requests.append((line.rpartition(" ")[0], headers, body))
                 await self._answer(headers, writer, self.script.pop(0) if self.script else Answer())
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

@@ -1,7 +1,5 @@
 """The node daemon with a test hook: SIGUSR2 blocks its event loop forever, which only the watchdog can detect."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -4,8 +4,6 @@ An engine prefills before it decodes, its steps slow down with the batch, and it
 have the sizes of production: an agent's step on 120,000 cached tokens, a chat of 6,900, or 30,000 tokens of reasoning.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

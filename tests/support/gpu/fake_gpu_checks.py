@@ -1,7 +1,5 @@
 """A fake engine interpreter that returns scripted results for GPU checks and runs everything else as Python."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

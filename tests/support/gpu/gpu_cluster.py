@@ -1,7 +1,5 @@
 """Helpers for a cluster whose daemon monitors GPUs: GPU states, events and daemon restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

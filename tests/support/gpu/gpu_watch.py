@@ -1,7 +1,5 @@
 """Runs a node's GPU monitoring in the test process, on fake GPUs and without the rest of the daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Fake GPUs for real daemons: a stub NVML library and a kernel log that the test writes."""
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import json

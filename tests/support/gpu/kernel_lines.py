@@ -1,7 +1,5 @@
 """The sample kernel log lines of tests/data/xid_lines.txt, each with its expected parse."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Kernel log records and a minimal parser, for tests of the log reader."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -3,8 +3,6 @@
 The library reads its results from a scenario file, which a test can replace while the library is in use.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -1,13 +1,11 @@
 """Runs the NVML monitor on the stub library and collects its events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -16,7 +14,6 @@ from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl_daemon.gpu.nvml.monitor import NvmlMonitor
 from tests.support.gpu.nvml import Scenario, library
 
-T = TypeVar("T")
 PATIENCE = 45.0
 
 
@@ -33,7 +30,7 @@ class Watch:
         if self.monitor.pid and self.monitor.pid not in self.pids:
             self.pids.append(self.monitor.pid)
 
-    def of(self, kind: type[T]) -> list[T]:
+    def of[T](self, kind: type[T]) -> list[T]:
         return [event for event in self.all_events if isinstance(event, kind)]
 
     @property

@@ -1,7 +1,5 @@
 """Requests generated from docs/openapi.yaml: valid ones, invalid ones, and odd values in every field."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

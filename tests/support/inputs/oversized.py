@@ -1,7 +1,5 @@
 """Requests that exceed a context of 128k tokens, with their routes and error codes. Also used by a benchmark."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,15 +1,11 @@
 """Reads the states, events and effects that `INFCTL_RECORD` wrote."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
-T = TypeVar("T")
 
-
-def from_wire(kinds: tuple[type[T], ...], data: dict[str, Any]) -> T:
+def from_wire[T](kinds: tuple[type[T], ...], data: dict[str, Any]) -> T:
     """Invert `to_wire`. Raises KeyError for a type that is not in `kinds`."""
     by_name = {kind.__name__: kind for kind in kinds}
     fields = {name: value for name, value in data.items() if name != "type"}

@@ -1,7 +1,5 @@
 """An OTLP/HTTP trace collector that decodes and stores the spans it receives."""
 
-from __future__ import annotations
-
 import gzip
 from dataclasses import dataclass, field
 from typing import Any

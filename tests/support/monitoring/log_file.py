@@ -1,7 +1,5 @@
 """Read files that a process is still writing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """Collect the last log lines of the processes that a test started, in time order."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 from collections.abc import Iterator
@@ -35,7 +33,7 @@ def _of(path: Path, lines: list[str], changed: float, moment: float) -> Iterator
         try:
             fields = json.loads(line)
             at = dt.datetime.fromisoformat(fields["logged_at"]).timestamp()
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             plain.append(line)
             continue
         if at >= moment and fields["level"] != "debug":

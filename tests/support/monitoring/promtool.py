@@ -1,7 +1,5 @@
 """Find Prometheus and its promtool on PATH or in the cache that `make promtool` fills."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

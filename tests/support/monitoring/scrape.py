@@ -1,7 +1,5 @@
 """Scrape and parse a process's Prometheus metrics."""
 
-from __future__ import annotations
-
 import aiohttp
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 

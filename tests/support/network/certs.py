@@ -1,7 +1,5 @@
 """Valid and invalid certificates made with openssl, and an etcd that requires client certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """A TCP proxy that holds back one request and delivers it after its sender has timed out."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -8,8 +8,6 @@ with `unreachable` it fails at once. Neither resets an established connection: i
 heals it continues at the next retransmission.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

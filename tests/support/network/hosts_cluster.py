@@ -3,8 +3,6 @@
 The test connects through the observer host, which partitions between the other hosts do not affect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

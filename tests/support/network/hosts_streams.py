@@ -1,7 +1,5 @@
 """Runs streams through the gateway of a cluster in network namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

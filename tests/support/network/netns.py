@@ -3,8 +3,6 @@
 A namespace's name contains the pid and start time of its creator, so a sweep removes only those of dead processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools
@@ -17,14 +15,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 from infctl_daemon.proc import cgroupfs, procfs
 from infctl_daemon.proc import drivers as choose
 from tests.support.needs import need
-
-T = TypeVar("T")
 
 NAMES = Path("/run/netns")
 SHM = Path("/dev/shm")
@@ -84,7 +79,7 @@ def loopback_only() -> Iterator[str]:
         remove(name)
 
 
-def within(namespace: str, work: Callable[[], T]) -> T:
+def within[T](namespace: str, work: Callable[[], T]) -> T:
     """What `work` returns or raises, done by a thread that is there."""
     done: list[T] = []
     failed: list[BaseException] = []

@@ -1,7 +1,5 @@
 """Run nginx with its default proxy settings on loopback, from the cache that `make nginx` fills."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A TCP proxy whose connections can be cut, blackholed and restored."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Forwards loopback ports into a network namespace, so that the test process can reach addresses there."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The type of the `infctl(*words, stdin=, **env)` fixture, which returns the finished process."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 `python -m tests.support.processes.container_cases KIND FOLDER [CASE]...` runs them and exits with 0 if all pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Kills and removes the cgroups that a killed daemon left behind."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Puts processes into state D with the cgroup v1 freezer, so that even SIGKILL does not end them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ This prevents accidents and is no sandbox: systemd needs CAP_SYS_ADMIN, with whi
 The checks only read, so they are harmless where a guard is missing.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

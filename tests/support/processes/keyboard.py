@@ -1,7 +1,5 @@
 """A shell on its own terminal, for testing TAB completion."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

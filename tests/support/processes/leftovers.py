@@ -4,8 +4,6 @@ These are its processes (by identity, ancestry and environment), etcd keys (endp
 and /dev/shm entries. Its launch record and fault notice are meant to stay.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

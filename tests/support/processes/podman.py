@@ -3,8 +3,6 @@
 An image holds only a few links. Its programs are the host's, which podman's configuration mounts read-only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -10,8 +10,6 @@ Tests that depend on these are marked `cold_start`. INFCTL_TEST_PRELOAD=0 turns 
 the kernel lacks what it needs, and for commands whose environment would change how Python starts.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

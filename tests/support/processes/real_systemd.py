@@ -5,8 +5,6 @@ machine's, so a test's etcd has the same address inside. The project and Python 
 paths, and `shared` at /srv/shared. systemd starts only once a check has found the host's settings out of its reach.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

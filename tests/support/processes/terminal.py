@@ -1,7 +1,5 @@
 """Run a command on its own terminal, type into it, and read its output and exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

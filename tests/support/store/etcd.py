@@ -1,7 +1,5 @@
 """Real etcd servers for tests, in every version found on this machine, which can be killed and frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -11,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_binary import EtcdBinary, etcd_beside, packaged_etcd, read_version
@@ -21,8 +19,6 @@ from infctl.config.context import cache_home
 from infctl.domain.errors import StartFailed, StoreFull, StoreUnavailable
 from infctl.ports.store import Alive, Events, Interrupted, Relist, WatchEvent, WatchItem
 from tests.support.clients.stream_client import PATIENCE
-
-T = TypeVar("T")
 
 
 def find_binaries() -> list[EtcdBinary]:
@@ -172,7 +168,7 @@ async def store_on(*endpoints: str) -> AsyncIterator[EtcdStore]:
         await store.close()
 
 
-async def within(seconds: float, work: Coroutine[Any, Any, T]) -> T:
+async def within[T](seconds: float, work: Coroutine[Any, Any, T]) -> T:
     """The result, or a failed test after `seconds`, and not before `PATIENCE`: nothing waits without an end."""
     async with asyncio.timeout(max(seconds, PATIENCE)):
         return await work

@@ -1,7 +1,5 @@
 """A mirror of etcd's releases on loopback. Its programs only print their version."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import platform

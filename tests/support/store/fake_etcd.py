@@ -1,7 +1,5 @@
 """A scripted etcd member: real gRPC over a Unix socket, without a database."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The etcd maintenance calls that an operator makes with etcdctl."""
 
-from __future__ import annotations
-
 from infctl.adapters.etcd.admin import EtcdAlarm
 from infctl.adapters.etcd.client import EtcdStore
 from infctl.adapters.etcd.messages import message

@@ -6,8 +6,6 @@ Leases use the loop's clock, pause while `unavailable`, and then get their full 
 Test hooks: `unavailable`, `expire(lease)`, and `unclear_writes`, the number of writes to apply without confirming.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import math

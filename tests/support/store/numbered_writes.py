@@ -1,7 +1,5 @@
 """Writes numbered keys during store faults and checks that a watch sees each of them exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Real Valkey servers on loopback: a single one, a primary and a replica behind Sentinel, or a Cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import AsyncIterator

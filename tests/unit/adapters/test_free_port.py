@@ -1,7 +1,5 @@
 """A port is never handed out twice, even before its server listens on it."""
 
-from __future__ import annotations
-
 import random
 import socket
 import subprocess

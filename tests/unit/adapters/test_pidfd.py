@@ -14,8 +14,8 @@ from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 @pytest.mark.parametrize("built_without", [False, True])
 def test_a_process_is_ended_by_its_descriptor(monkeypatch, built_without):
     if built_without:
-        monkeypatch.delattr(os, "pidfd_open")
-        monkeypatch.delattr(signal, "pidfd_send_signal")
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
+        monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
     fd = pidfd_open(process.pid)
     try:

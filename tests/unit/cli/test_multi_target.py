@@ -1,7 +1,5 @@
 """Commands with several targets: partial failures and their exit codes."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.cli.multi_target import run_each, targets_of

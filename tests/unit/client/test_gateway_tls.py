@@ -1,7 +1,5 @@
 """A gateway is trusted with the certificate in its record, and with no other."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """The token check detects lost, repeated and wrong tokens, and accepts a correct stream."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """CLI contexts: reading and writing the file, validation errors and the precedence of sources."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from pathlib import Path

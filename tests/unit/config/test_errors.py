@@ -1,7 +1,5 @@
 """Configuration errors are reported together, each with file, line and key; the example files are valid."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

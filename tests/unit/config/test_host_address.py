@@ -1,7 +1,5 @@
 """Validation and formatting of the address at which other hosts reach a host's engines."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.config.host_address import host_address, in_url, within_reach

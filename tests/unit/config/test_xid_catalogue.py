@@ -1,7 +1,5 @@
 """The built-in Xid catalogue: its rows, refinement by message text, and overrides from the cluster policy."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the leader writes, and when it writes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Who leads: after a clean stop, a restart, a lost lease and a bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.store.codec import encode

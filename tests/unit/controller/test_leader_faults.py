@@ -1,7 +1,5 @@
 """The leader fails at every single write of a rollout, and the rollout still replaces each group exactly once."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 

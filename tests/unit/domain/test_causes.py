@@ -1,7 +1,5 @@
 """Every fault cause has its traits, and the classifier picks the most specific cause."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The syntax of names, ids and addresses."""
 
-from __future__ import annotations
-
 import os
 from base64 import b32encode
 

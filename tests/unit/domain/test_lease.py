@@ -1,7 +1,5 @@
 """How long a lease holder may rely on its lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.lease import LeaseClock, LeaseState

@@ -1,7 +1,5 @@
 """Constraints between a cluster's timers (R4)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

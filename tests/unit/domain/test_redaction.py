@@ -1,7 +1,5 @@
 """Redaction removes secrets and personal data, and keeps what diagnosis needs."""
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import pytest
 from hypothesis import given

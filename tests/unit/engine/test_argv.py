@@ -1,7 +1,5 @@
 """A launch's command line and environment, and the flags that are rejected."""
 
-from __future__ import annotations
-
 import sys
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Polls reuse a connection without hiding a dead engine; each generation request opens a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator
@@ -34,7 +32,7 @@ class Server:
                     continue
                 body = json.dumps(ANSWER if head.startswith(b"POST") else LOADS).encode()
                 writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

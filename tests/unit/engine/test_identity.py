@@ -1,7 +1,5 @@
 """Revision, tokenizer digest and the rest of a model's identity, from its files."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The KV store without an engine: what a rank can read after each kind of fault, and what a sweep deletes."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

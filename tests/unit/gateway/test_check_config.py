@@ -1,7 +1,5 @@
 """`infctl-gateway check-config` refuses files with which the service would not serve."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

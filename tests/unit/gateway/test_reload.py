@@ -1,7 +1,5 @@
 """What SIGHUP changes in a running gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

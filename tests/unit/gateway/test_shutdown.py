@@ -1,7 +1,5 @@
 """What clients of non-resumable streams see when a gateway shuts down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

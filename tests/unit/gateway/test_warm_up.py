@@ -1,7 +1,5 @@
 """When a new gateway process is ready to take over the ports of the running one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

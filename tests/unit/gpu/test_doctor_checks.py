@@ -1,7 +1,5 @@
 """Doctor checks on NVML samples, fake /proc and /sys trees, and kernel log files."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Incident bundles are atomic, bounded, redacted and confined to their directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import tarfile

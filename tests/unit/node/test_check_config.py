@@ -1,7 +1,5 @@
 """`check-config` of both daemons reports all problems at once, and the source of every effective value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

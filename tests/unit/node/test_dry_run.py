@@ -1,7 +1,5 @@
 """The `--once` plan for this node's members of launches that other nodes own."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A daemon reports what its host lacks, only when that changes, and also while a mount hangs."""
 
-from __future__ import annotations
-
 import os
 import resource
 import threading

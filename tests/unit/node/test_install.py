@@ -1,7 +1,5 @@
 """`infctl-noded install` writes units that systemd accepts, and never overwrites an operator's files."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """One launch of a group at a time on a host."""
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl_daemon.node.launch_lock import LaunchLock

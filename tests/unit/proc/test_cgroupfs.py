@@ -1,7 +1,5 @@
 """Reading cgroup files; a missing file reads as empty."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from infctl_daemon.proc import cgroupfs, stuck

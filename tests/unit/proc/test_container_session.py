@@ -1,7 +1,5 @@
 """The shared container tests, run against the session driver, which works on every host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

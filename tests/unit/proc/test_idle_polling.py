@@ -1,7 +1,5 @@
 """An idle daemon's polls share one tick and still notice late changes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

@@ -1,7 +1,5 @@
 """What counts as progress of a load."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """An engine's log never fills the disk, and exit records are kept for the last ten launches."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Reading the tail of an engine's log and its exit records: bounded, in whole lines, and for the right launch."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The daemon's state file survives crashes, is private, and never lowers a generation."""
 
-from __future__ import annotations
-
 import os
 import stat
 from concurrent.futures import ThreadPoolExecutor

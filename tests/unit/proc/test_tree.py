@@ -1,7 +1,5 @@
 """Finding, watching and killing a launch's processes without touching any other process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Precedence of etcd settings: flags, then environment, then file. All TLS files come from one source."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """On a full disk, log lines are dropped and the caller continues."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

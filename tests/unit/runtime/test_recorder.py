@@ -1,7 +1,5 @@
 """Recorded events, effects and states of the state machines can be decoded and replayed."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """On SIGHUP, changed settings are applied, reported as needing a restart, or rejected together."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import structlog

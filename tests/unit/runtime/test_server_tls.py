@@ -1,7 +1,5 @@
 """An invalid renewed certificate leaves the previous one in use."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

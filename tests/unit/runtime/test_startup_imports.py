@@ -1,7 +1,5 @@
 """The modules that a daemon imports at start-up; no config file and an empty one give the same settings."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Both SDK clients against a scripted gateway that disconnects, rejects requests and stalls."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

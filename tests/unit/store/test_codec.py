@@ -1,7 +1,5 @@
 """Record encoding: unknown fields survive a rewrite, and invalid values are rejected."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

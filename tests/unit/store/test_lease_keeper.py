@@ -1,7 +1,5 @@
 """The lease keeper against a scripted store and a manual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

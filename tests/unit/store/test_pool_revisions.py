@@ -1,7 +1,5 @@
 """What a revision holds."""
 
-from __future__ import annotations
-
 from infctl.store.records.cluster import PoolSpec
 from infctl.store.records.controller import RevisionSettings
 

@@ -1,7 +1,5 @@
 """Dashboard input and rendering: key priority, Escape detection and the Strip patch."""
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Iterator

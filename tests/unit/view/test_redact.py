@@ -1,7 +1,5 @@
 """`view.redact` removes every secret and keeps everything else."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.view.redact import REDACTED, is_secret, redacted

@@ -1,7 +1,5 @@
 """`python -m infctl_daemon.engine.sim --model-path DIR …`: forks the tree first, then serves."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

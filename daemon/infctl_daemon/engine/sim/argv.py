@@ -3,8 +3,6 @@
 Other SGLang flags are accepted with a warning, so the daemon builds the same command line for both engines.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

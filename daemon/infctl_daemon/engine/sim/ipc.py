@@ -4,8 +4,6 @@ A reader raises `PeerGone` when the peer closes, and never returns a partial mes
 same interpreter and use inherited sockets or the rendezvous port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import marshal
 import select

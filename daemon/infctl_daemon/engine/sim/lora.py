@@ -4,8 +4,6 @@ An unloaded adapter is reloaded by the first request for it; an unknown one is r
 output depends only on its name, so all engines of a fleet agree.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any

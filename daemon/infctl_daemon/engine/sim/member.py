@@ -5,8 +5,6 @@ the ranks are told to exit or are killed externally, it exits with code 0 (1 dur
 0 is gone, it dies by SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

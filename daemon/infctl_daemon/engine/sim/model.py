@@ -4,8 +4,6 @@ The files are deterministic. The tokenizer is byte-level, so any UTF-8 text roun
 words, so the output is readable. `render_chat` returns exactly what `CHAT_TEMPLATE` would for text.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 No child outlives the HTTP process. Titles resemble SGLang's (`sim::scheduler_TP0`, `sim::detokenizer`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """The main process: binds the port once the engine has loaded, and supervises it until it exits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ pause for diagnostics unless the environment disables it. After SIGTERM, running
 accepted until the last has finished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

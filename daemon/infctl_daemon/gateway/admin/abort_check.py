@@ -4,8 +4,6 @@ One task per launch polls after an abort. It stops when the engine has no more r
 when the launch ends, or a bounded time after the last abort.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import structlog

@@ -6,8 +6,6 @@ A node's drain has a `grace_s`. If requests still arrive after it, no load balan
 waits only for the streams that began before it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

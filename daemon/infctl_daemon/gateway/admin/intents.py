@@ -4,8 +4,6 @@ An intent is not executed if it is past its deadline, or the stream's term is no
 status is written only once. Both kinds are safe to repeat after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Collects the gateway's metrics at scrape time. The cost grows with groups and streams, not with requests."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The routes of the admin port. All of them only read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

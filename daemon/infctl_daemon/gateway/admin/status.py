@@ -1,7 +1,5 @@
 """The status of a gateway, as the admin port serves it and as `gateways/<name>` in etcd holds it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -8,8 +8,6 @@ Following a stream neither keeps it alive nor slows it down. Content requires an
 of it writes an event that names the reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field

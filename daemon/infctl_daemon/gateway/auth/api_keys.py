@@ -4,8 +4,6 @@ Invariants: an invalid file is logged once and the previous keys stay in force. 
 keys, because digests are rehashed with a per-process secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -3,8 +3,6 @@
 Invariants: a request is authenticated before its body is read, and a rejection reveals nothing about other clients.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The identity of a client. Only the principal that created a stream, or an operator, may read, resume or cancel it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from aiohttp import web

@@ -4,8 +4,6 @@ Invariant: quota is reserved before a request reaches an engine, and unused toke
 can be refused without knowing its prompt's tokens is refused before any download, rendering or tokenising.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

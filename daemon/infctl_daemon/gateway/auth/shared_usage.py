@@ -4,22 +4,17 @@ The usage is in a sparse file in memory, one page for each principal, at an offs
 page lists the live workers. Invariants: a dead worker holds neither a lock nor a slot, and a stopped one blocks nobody.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
 import os
 import time
 from collections.abc import Iterator
-from typing import TypeVar
 
 import msgspec
 
 from infctl.domain.routing.token_bucket import TokenBucket
 from infctl_daemon.gateway.auth.rate_limit import PrincipalUsage
-
-T = TypeVar("T")
 
 PAGE_BYTES = 4096  # one page of memory
 LOCK_SECONDS = 0.05  # a lock is held for microseconds, unless its worker is stopped
@@ -64,7 +59,7 @@ class UsageFile:
             return False
         return True
 
-    def read(self, page: int, kind: type[T]) -> T:
+    def read[T](self, page: int, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(
                 os.pread(self.descriptor, PAGE_BYTES, page * PAGE_BYTES).partition(b"\n")[0], type=kind

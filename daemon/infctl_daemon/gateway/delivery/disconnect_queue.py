@@ -3,8 +3,6 @@
 Each costs an abort, a record and an event per stream. They are handled in order, and a single one at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The first one begins the response, so later errors are events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 <p0>.<p1>.…-<crc>        several choices: the CRC-32 of their checksums, in order
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

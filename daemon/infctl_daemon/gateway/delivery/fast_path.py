@@ -7,8 +7,6 @@ It decides nothing: it takes a frame whole or leaves it to the normal path, whic
 committed before the client gets them. Anything else that touches the stream, attempt or client closes it first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Writes an engine's response to a relayed request. Nothing is sent before its first byte, so it can be retried."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

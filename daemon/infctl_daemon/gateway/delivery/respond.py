@@ -4,8 +4,6 @@ A response only subscribes; the stream decides what follows a disconnect. A requ
 all in its own API's format.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -200,7 +198,7 @@ class Responder:
             await writer.follow()
             await response.write_eof()
             is_complete = writer.error is None
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             log.debug("client.gone", request_id=client_request.id)
         finally:
             if writer.began_ms and self.tracer is not None:

@@ -1,7 +1,5 @@
 """The current state of a request of the Responses API, for clients that poll and for the response store."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ Below the socket's high-water mark, each frame is written in the poll batch that
 A response ends when all its streams have, or at the first error. An encoding error fails only that response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@
 Nothing is sent before then, so an error can still have its own status.
 """
 
-from __future__ import annotations
-
 import time
 from email.utils import formatdate
 from functools import lru_cache

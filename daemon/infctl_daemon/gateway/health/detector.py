@@ -1,7 +1,5 @@
 """Acts on failed connections, fault notices and stalls: first on the worker, then on its streams."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import structlog

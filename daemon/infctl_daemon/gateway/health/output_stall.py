@@ -5,8 +5,6 @@ stream, the others in its batch must be getting tokens. With a `--stream-interva
 step at which a frame is due.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

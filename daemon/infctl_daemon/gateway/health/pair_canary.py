@@ -5,8 +5,6 @@ that does not answer is the last resort. One that answers wrongly gets no reques
 they pass. Pairs that are older than this gateway serve while they are checked. Near ties are no wrong answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter, defaultdict

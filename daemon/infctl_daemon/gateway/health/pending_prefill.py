@@ -1,7 +1,5 @@
 """Estimates how long a launch may be silent because it is prefilling."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from infctl.domain.request.prefill import PrefillRate

@@ -5,8 +5,6 @@ fail together (R6), no worker is quarantined, reported or has its circuit opened
 last resort until it answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@ Frames only record the time (`frame_at`). One task polls `/v1/loads` of the laun
 tick of a silence, so that the age of the heartbeat is known when the stall time is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ Invariant: a request leaves a stalled worker only when another group is prepared
 stall fails no request, since the worker may only be slow.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

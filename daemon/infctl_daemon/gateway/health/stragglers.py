@@ -4,8 +4,6 @@ Invariants: a move is a planned migration, which counts against neither the stre
 speed at most once. Nothing here stops or withdraws a worker (R6).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Invariant: a request leaves only for a unified worker or a pair that has passed 
 the link may only be slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from infctl.domain.request.transfer_stall import TransferStall

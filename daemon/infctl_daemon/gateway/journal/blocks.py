@@ -9,8 +9,6 @@ A block is written and deleted together with the link to it. A writer rewrites t
 and a deleter compares that link, so the two exclude each other. Nothing is remembered: the store may lose writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -21,11 +19,11 @@ from itertools import pairwise
 from infctl.domain.errors import StoreError
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Put, Relation, Target
-from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.codec import BadRecord, Record, decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records.streams import Charge, PromptRecord, ResponseRecord, SplitRecord
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded, StorageBudget
-from infctl_daemon.gateway.journal.split_record import BLOCK_BYTES, Content, R, join
+from infctl_daemon.gateway.journal.split_record import BLOCK_BYTES, Content, join
 from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
 
 BLOCKS_PER_TXN = 60  # with their links, within etcd's 128 operations
@@ -62,7 +60,7 @@ class BlockStore:
         await self._put_fields(key, content, ttl, started=started)
         return encode(content.record)
 
-    async def load(self, kind: type[R], value: bytes) -> R:
+    async def load[R: Record](self, kind: type[R], value: bytes) -> R:
         """Decode a record, whether it is whole or split. Also raises BadRecord."""
         if (record := _decode_split(value)) is None:
             return decode(kind, value)

@@ -5,8 +5,6 @@ that is gone counts on while etcd keeps it as history. Each process publishes it
 outlive it, whenever they have changed by `1 / PRECISION` of a share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Compacts etcd's history. That is global, so by default it is done only to an etcd that holds nobody else's keys."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque

@@ -4,8 +4,6 @@
 check every key of a lease on each put, so no lease is given many keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -5,8 +5,6 @@ an etcd outage does not change ownership. An abort that we did not send may come
 follows only if etcd confirms our ownership or our lease is certainly valid.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import structlog
@@ -95,7 +93,7 @@ class OwnershipCheck:
                 async with asyncio.timeout(CHECK_TIMEOUT):
                     await self._journal.check_fences([stream.fence])
                 break
-            except (StoreError, TimeoutError):
+            except StoreError, TimeoutError:
                 if self._own_lease.holds:
                     break
                 await asyncio.sleep(TICK_SECONDS)

@@ -4,8 +4,6 @@ Whether a takeover is possible is decided at admission and reported to the clien
 that a gateway did not write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Publishes stream records, events and suspicions of workers through the journal, so no stream waits for etcd."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

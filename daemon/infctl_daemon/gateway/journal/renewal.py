@@ -3,8 +3,6 @@
 Invariant (R3): the writes are fenced like the first ones, and a request that was taken over or deleted is left alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

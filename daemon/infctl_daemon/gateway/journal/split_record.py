@@ -4,14 +4,12 @@ Each large field is cut from its start, and so keeps its earlier blocks when it 
 principal and all blocks before it. These functions run in a thread, and work in slices so that they yield the GIL.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,7 +27,6 @@ FIELDS = (
     *("bundle.response.history", "bundle.response.echo.tools", "bundle.response.echo.instructions"),
     *("input", "response.tools", "response.instructions"),
 )
-R = TypeVar("R", bound=Record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +64,7 @@ def split(record: PromptRecord | ResponseRecord, principal: str) -> Content:
     return Content(SplitRecord(principal=principal, blocks=digests, rest=msgspec.Raw(rest)), by_digest)
 
 
-def join(kind: type[R], content: Content) -> R:
+def join[R: Record](kind: type[R], content: Content) -> R:
     """Return the record that was split. Raises BadRecord if a block is missing or damaged."""
     record = content.record
     fields = {path: [content.blocks.get(digest, b"") for digest in digests] for path, digests in record.blocks.items()}

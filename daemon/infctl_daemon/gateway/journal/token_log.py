@@ -9,8 +9,6 @@ with its successor's. A stream's journal pauses while the budget is overdrawn. A
 after the resume window, or expire with their lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

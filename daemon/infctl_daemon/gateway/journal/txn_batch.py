@@ -4,8 +4,6 @@ Each caller gets the result that its own transaction would have had: if a merged
 alone. Only transactions from one loop iteration are merged, so none is delayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

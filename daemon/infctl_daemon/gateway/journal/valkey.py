@@ -1,7 +1,5 @@
 """What a gateway adds when its request data is in Valkey (ADR 20)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

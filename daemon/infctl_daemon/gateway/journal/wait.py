@@ -1,7 +1,5 @@
 """Waits for a change in etcd without polling."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Follows an etcd prefix. After an error it backs off and lists the prefix again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing

@@ -6,8 +6,6 @@ is dropped. A stream's writes are fenced and ordered: concurrent transactions ne
 that the store has lost is written again first. Values for a shard that is down wait apart, and delay no others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 Its prompt may not be rendered and no worker is chosen, so it counts no tokens and names no weight version.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest

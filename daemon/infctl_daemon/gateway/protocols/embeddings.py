@@ -1,7 +1,5 @@
 """`/v1/embeddings` and `/v1/rerank`: the relayed routes whose fields the gateway knows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any
 

@@ -3,8 +3,6 @@
 Agents declare them by default, so a request is served without them, unless its `tool_choice` needs one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Decodes JSON request bodies. Every decoding failure becomes a client error, which names the field if there is one."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -1,7 +1,5 @@
 """SGLang's `meta_info` for a whole stream. An engine's own describes only one attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

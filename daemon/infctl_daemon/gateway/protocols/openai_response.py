@@ -1,7 +1,5 @@
 """What chat and completion responses share: the envelope, usage, and the output of SGLang's `return_*` fields."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Awaitable, Sequence
 from typing import Any, ClassVar, cast

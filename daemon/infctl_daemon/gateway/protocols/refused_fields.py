@@ -1,7 +1,5 @@
 """The few request fields that an engine never gets from a client. docs/operate/parity.md gives the reasons."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

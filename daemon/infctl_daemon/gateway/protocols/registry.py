@@ -1,7 +1,5 @@
 """The client APIs. A new one is a folder that parses requests and encodes responses, plus an entry in `APIS`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads and checks the body of a relayed request, without knowing its route's fields."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

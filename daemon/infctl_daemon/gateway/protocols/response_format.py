@@ -1,7 +1,5 @@
 """Converts `response_format`, in OpenAI's forms and SGLang's own, to a grammar for the engine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

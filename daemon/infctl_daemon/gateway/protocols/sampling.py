@@ -1,7 +1,5 @@
 """The request fields that completions and chats share."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

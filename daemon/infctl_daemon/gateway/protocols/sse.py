@@ -7,8 +7,6 @@ comment-only block breaks the official OpenAI client. A response without ids has
 and blank ones, because some clients parse every other line as JSON.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 

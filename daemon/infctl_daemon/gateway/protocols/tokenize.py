@@ -1,7 +1,5 @@
 """SGLang's `/tokenize` and `/detokenize`. The gateway's tokenizer answers, except for chats, which a worker renders."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The `usage` object of responses."""
 
-from __future__ import annotations
-
 import msgspec
 
 

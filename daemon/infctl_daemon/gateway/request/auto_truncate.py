@@ -1,7 +1,5 @@
 """`--allow-auto-truncate`, applied once at admission. The engine would also cut a replay, so it never gets the flag."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The parts of a request outside its body: the client's identity, limits, options and trace context."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

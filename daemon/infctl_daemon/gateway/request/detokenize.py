@@ -1,7 +1,5 @@
 """Builds the detokenizer for a job."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from infctl_daemon.gateway.request.generation import GenerationJob

@@ -4,8 +4,6 @@ An HTTP request for several choices (n > 1, several prompts) becomes one stream 
 an engine cannot abort or continue a single choice of a request with n > 1.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Does for a request what SGLang's HTTP layer would do with the group's flags and the client's headers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
@@ -65,7 +63,7 @@ def _set_labels(batch: RequestBatch, options: HttpOptions, headers: Mapping[str,
         return
     try:
         given = msgspec.convert(msgspec.json.decode(labels) if isinstance(labels, str) else labels, dict[str, Any])
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         given = {}
     allowed = {name: str(value) for name, value in given.items() if name in options.labels}
     _set_field(batch, "custom_labels", allowed or None)

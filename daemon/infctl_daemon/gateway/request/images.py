@@ -3,8 +3,6 @@
 Errors name an item by its number, never by its URL or bytes, which may be secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -4,8 +4,6 @@ The engine's lists are cumulative within one attempt only. `on_meta` extracts th
 keeps those of delivered tokens. Prompt log probabilities come from the first attempt and are not requested again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ SGLang opens any string but data and URLs as a local file: by `file://`, by an a
 under several keys of an object (`url`, `image`, `video`, `video_path`). So every string in a media field is checked.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -12,8 +12,6 @@
 The body may also have `"recovery": "require"`. An invalid value is rejected, never ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum

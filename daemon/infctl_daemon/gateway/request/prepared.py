@@ -1,7 +1,5 @@
 """A request that was validated against one variant of its model, before any quota or capacity is reserved."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

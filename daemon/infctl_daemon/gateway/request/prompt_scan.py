@@ -4,8 +4,6 @@ An agent sends its whole conversation in each step. Only results are cached, und
 which a client cannot construct a collision.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import OrderedDict
 from typing import NamedTuple

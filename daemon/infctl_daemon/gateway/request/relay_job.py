@@ -1,7 +1,5 @@
 """Checks a request against its model's task, and makes the job of a relayed request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.engine.embedding import EMBEDDINGS, RERANK, TASK_PATHS, can_serve, task_of

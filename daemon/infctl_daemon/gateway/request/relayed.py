@@ -1,7 +1,5 @@
 """A request that goes whole to one worker, and the response that goes back unchanged (ADR 25 and 30)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """What a request of the Responses API needs beyond its chat, here or at a gateway that takes it over."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Size and count limits of a request, checked before the work that they bound (docs/reference/client-limits.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence, Sized

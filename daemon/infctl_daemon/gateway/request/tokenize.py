@@ -5,8 +5,6 @@ because an encoding takes far more memory than its text. The engine's `affixes`,
 that tokenizer.json would add.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Input that can crash an engine is rejected (ids outside the vocabulary, `min_p` 
 than the vocabulary has). Parameters that a replay must adjust are separated from those that are forwarded unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from collections.abc import Sequence
@@ -208,7 +206,7 @@ def _validate_sampling(request: GenerationRequest, max_new: int, vocab_size: int
 def _validate_bias(logit_bias: Any, vocab_size: int) -> tuple[tuple[int, float], ...]:
     try:
         bias = tuple((int(token), float(number)) for token, number in logit_bias.items())
-    except (AttributeError, OverflowError, TypeError, ValueError):
+    except AttributeError, OverflowError, TypeError, ValueError:
         raise invalid("logit_bias must map token ids to numbers", "logit_bias") from None
     if not all(0 <= token < vocab_size and isfinite(number) and number <= MAX_BIAS for token, number in bias):
         raise invalid(

@@ -1,7 +1,5 @@
 """What a gateway has learnt about a model's media input. `protocols.chat.vision` finds it out."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from infctl_engine.protocol import MediaPrompt

@@ -1,7 +1,5 @@
 """`POST /abort_request`: asks every gateway process, because the store does not know clients' ids."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.request.events import ErrorType

@@ -1,7 +1,5 @@
 """`DELETE /v1/streams/<id>`: cancels a stream wherever it is. While its gateway responds, that needs no store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ duplicates run once. After a failed request the key can be used again. While the
 a retryable error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ A peer's certificate needs both the right CA and the name reserved for gateways.
 a peer over plain HTTP.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiohttp

@@ -4,8 +4,6 @@ Callers need the cluster's peer key and, with TLS, a gateway's certificate. They
 for. Every request has a timeout, and relayed bytes are not altered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac
@@ -436,6 +434,6 @@ def _parse_refusal(body: bytes, status: int) -> ClientError:
     """Rebuild the owner's error."""
     try:
         error = msgspec.json.decode(body, type=_ErrorBody).error
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return ClientError(ErrorType.UNAVAILABLE, f"the stream's gateway answered {status}")
     return ClientError(error.type, error.message, code=error.code, param=error.param, status=status)

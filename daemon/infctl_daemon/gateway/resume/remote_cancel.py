@@ -4,8 +4,6 @@ Only the stream's principal or an operator may cancel it; others get a 404. The 
 raises its term, which fences an owner that comes back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 
@@ -105,7 +103,7 @@ class RemoteCanceller:
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT):
                 records = await read_streams(self._request_store, self._keys, request_id)
-        except (StoreError, TimeoutError):
+        except StoreError, TimeoutError:
             return []
         reachable = (
             record for record in records if within_reach(record.owner_peer, record.owner_loopback, context.loopback)

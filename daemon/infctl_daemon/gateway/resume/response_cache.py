@@ -3,8 +3,6 @@
 When it is full, the principal that holds the most loses its oldest response.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

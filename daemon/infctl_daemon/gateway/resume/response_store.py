@@ -4,8 +4,6 @@ No request waits for a write or fails with it. A principal that nears its share 
 whichever gateway wrote them. A response that does not fit yet waits in memory, and the newest is written first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -171,7 +169,7 @@ class ResponseStore:
             if batch and (len(batch) == BATCH_RESPONSES or size > BATCH_SHARE * self._budget.share):
                 break
             batch[request] = cached.content
-        outcomes = await asyncio.gather(*map(self._write, batch, batch.values()))
+        outcomes = await asyncio.gather(*map(self._write, batch, batch.values(), strict=True))
         errors = [error for error in outcomes if error]
         unreachable = [
             request

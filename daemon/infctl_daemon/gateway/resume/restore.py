@@ -1,7 +1,5 @@
 """Rebuilds a request from etcd, to continue it here or to serve its finished output."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

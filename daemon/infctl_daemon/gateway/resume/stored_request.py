@@ -3,8 +3,6 @@
 The choices of a request change owner together, so the first one's owner owns them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter

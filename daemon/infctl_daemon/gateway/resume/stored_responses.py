@@ -3,8 +3,6 @@
 Only its principal or an operator finds a response. One whose gateway is gone is taken over, if it was journalled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ the new term no later than that. The loser of a race relays the winner's streams
 outage, or from an owner that responds. See `domain.request.takeover` and ADR 6.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 A worker with an open circuit is still the last resort. The rules are in `domain.routing.circuit_breaker`.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from infctl.domain.request.events import Break

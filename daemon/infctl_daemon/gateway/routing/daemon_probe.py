@@ -3,8 +3,6 @@
 Only a clear response from the right daemon about the right launch is evidence. An ended launch never serves again (R1).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

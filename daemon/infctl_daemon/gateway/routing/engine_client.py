@@ -1,7 +1,5 @@
 """Load queries and aborts sent to engines. Every call has a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

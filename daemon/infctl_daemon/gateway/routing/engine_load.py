@@ -1,7 +1,5 @@
 """The load that an engine reports."""
 
-from __future__ import annotations
-
 import msgspec
 
 

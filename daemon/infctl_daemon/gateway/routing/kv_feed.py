@@ -3,8 +3,6 @@
 No request waits for a feed. While one fails, its launch is routed to by what this gateway sent there (R9).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -3,8 +3,6 @@
 Invariant: only the end of a launch is final. Every other verdict expires, or its detector tests the launch again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ if reachable, does not report it ended. Its grace period runs only while etcd is
 and its group exists. During an etcd outage the daemons of all other launches are probed too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator
@@ -259,5 +257,5 @@ class LeaseGrace:
         except aiohttp.ClientConnectorError as error:
             kind, _ = classify_connect_error(error)
             return Liveness.SILENT if kind in OWN_BREAKS else Liveness.REFUSED
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return Liveness.REFUSED

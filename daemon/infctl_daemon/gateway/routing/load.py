@@ -3,8 +3,6 @@
 `load` decides whether there is capacity, and `soon` where a request goes. Both are updated incrementally.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from infctl.domain.model import Endpoint

@@ -3,8 +3,6 @@
 An attention rank counts as a replica. Entries belong to a launch, and so to one revision, and end with it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

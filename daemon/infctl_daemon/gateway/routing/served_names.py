@@ -4,8 +4,6 @@ Invariants: a revision's names exist while it is its pool's stable one or has an
 name wins over an alias, and the first pool by name over later ones.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

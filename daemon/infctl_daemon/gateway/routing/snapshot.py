@@ -4,8 +4,6 @@ The file is private (it holds keys) and replaced atomically. It is written at mo
 data from etcd. A damaged or foreign file is rejected with a reason, and never prevents a start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

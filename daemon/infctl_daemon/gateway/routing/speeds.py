@@ -4,8 +4,6 @@ The engine times its own steps, so neither the network nor `--stream-interval` a
 a pool of any size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice

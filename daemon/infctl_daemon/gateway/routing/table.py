@@ -5,15 +5,12 @@ tokenizer, and its health record allows it. An endpoint that disappears without 
 stays while it answers probes (R7, `lease_grace`). Generations never decrease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVarTuple
 
 import structlog
 from tokenizers import Tokenizer
@@ -40,13 +37,12 @@ from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
-Args = TypeVarTuple("Args")
 MAX_FAULTS = 4096  # only bounds memory: four faults on each of 1,000 nodes
 MAX_LAUNCHES = 1024  # bounds memory as launches come and go; the oldest is forgotten
 UNREGISTERED_GRACE = 20.0  # two default lease TTLs
 
 
-def notify(callback: Callable[[*Args], None], *args: *Args) -> None:
+def notify[*Args](callback: Callable[[*Args], None], *args: *Args) -> None:
     """Run a callback and log its exception, which must not stop the table's updates."""
     try:
         callback(*args)

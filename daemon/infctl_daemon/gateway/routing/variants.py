@@ -1,7 +1,5 @@
 """The variants (revision and tokenizer) that serve a model, and which of them a new request should try first."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ routes only to workers that answer a probe, until etcd responds.
 After etcd has lost history, the launches that it lacks stay in the table for as long as they answer (ADR 32).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -5,8 +5,6 @@ may have started on it, because the request itself may be what blocks workers. I
 closed the connection is asked again: it may have been closing it as idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import Callable, Sequence

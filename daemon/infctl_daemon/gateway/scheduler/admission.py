@@ -5,8 +5,6 @@ streams that would start before it count against the pool's capacity, so a flood
 lighter key. The rules are in `domain.routing.admission`; this module adds the futures and the clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ there. Invariants: only a prompt that has got a token is copied, so no copy spre
 steps only while our record counts conversations on it, and never again afterwards (R4).
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

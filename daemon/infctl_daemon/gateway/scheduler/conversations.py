@@ -4,8 +4,6 @@ Without etcd a gateway goes on with what it knew, and with its own requests. The
 `domain.routing.conversations`.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Creates streams and starts their attempts. The request machine decides when, and the router decides where."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Fails over the streams that have lost their engine, except for the likely causes of its crash."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import NamedTuple

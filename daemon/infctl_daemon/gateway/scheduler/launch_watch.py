@@ -1,7 +1,5 @@
 """Follows the groups and their launches, and decides which streams wait for one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Limits the load on groups whose crashes follow it. The rules are in `domain.routing.load_limit`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ nothing. A preparation is dropped when its reason has gone. Each move is counted
 spreads the load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, field, replace

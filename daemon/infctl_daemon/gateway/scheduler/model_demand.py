@@ -1,7 +1,5 @@
 """Counts clients' requests by model, so that the controller can wake a pool or let it sleep (ADR 34)."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

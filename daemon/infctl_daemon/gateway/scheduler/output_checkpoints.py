@@ -4,8 +4,6 @@ A checkpoint is a slice that goes to the stream's own worker, which prefills the
 any prompt. Invariants: a launch has at most one in flight, and spends only a small share of its time on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Stale reports expire within seconds, after which only local knowledge is used (`domain.routing.peer_load`).
 """
 
-from __future__ import annotations
-
 import structlog
 
 from infctl.config.host_address import within_reach

@@ -4,8 +4,6 @@ Invariants: a preparation holds a slot on its target and has at most one slice i
 and frees the slot. A stream's switch is an event of its own machine, so one attempt alone commits tokens (R3).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

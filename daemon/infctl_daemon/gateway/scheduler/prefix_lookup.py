@@ -1,7 +1,5 @@
 """Looks up an attempt's prompt in the prefix index, and teaches the index what was sent where."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

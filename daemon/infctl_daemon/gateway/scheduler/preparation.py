@@ -1,7 +1,5 @@
 """A stream on its way to another worker: its target, and how much of its context is there already (ADR 27)."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

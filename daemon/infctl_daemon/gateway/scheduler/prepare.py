@@ -3,8 +3,6 @@
 While a pool holds several variants, a request is prepared for one, and for another only if that one cannot take it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

@@ -4,8 +4,6 @@ Invariants: a key's hang-ups get only its own requests refused. Its first waitin
 slot stays empty. What was learned goes with the key's last stream. The rules are in `domain.routing.patience`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

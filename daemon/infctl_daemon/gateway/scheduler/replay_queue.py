@@ -1,7 +1,5 @@
 """The order and deadlines of streams that wait for a worker. The rules are in `domain.routing.replay_budget`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

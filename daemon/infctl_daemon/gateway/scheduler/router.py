@@ -1,7 +1,5 @@
 """Chooses workers. Every routing decision of the gateway goes through here; the rules are in `domain.routing`."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Requests that only make a worker compute and cache a prefix. Their output never reaches a stream (R3)."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable, Sequence

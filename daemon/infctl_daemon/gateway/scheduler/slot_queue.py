@@ -4,8 +4,6 @@ Invariants: replays go first, then the classes, and within a class keys share by
 slot holds up only those that wait for the same workers. Admission bounds the queue, and a stream's deadline its wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator

@@ -1,7 +1,5 @@
 """Tells whether a worker can start another request now. The rules are in `domain.routing.slots`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

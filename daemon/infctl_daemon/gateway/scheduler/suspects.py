@@ -1,7 +1,5 @@
 """Blames requests for crashes, and says where a suspect may run. The rules are in `domain.request.poison`."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

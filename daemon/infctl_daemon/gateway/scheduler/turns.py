@@ -1,7 +1,5 @@
 """Ends the waits for room in a cache: when room appears, or when a pool's `cacheWaitSeconds` are over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass

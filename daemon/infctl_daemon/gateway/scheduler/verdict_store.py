@@ -1,12 +1,9 @@
 """Shares verdicts on crashes between gateways. A gateway's own apply at once, even if etcd does not take them."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
@@ -18,11 +15,10 @@ from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.journal.writer import JournalWriter
 
 TTL_SECONDS = 3600.0  # outlasts several launches of a large model, and most clients' retries
-Verdict = TypeVar("Verdict", bound=CrashVerdict)
 
 
 @dataclass(eq=False)
-class VerdictStore(Generic[Verdict]):
+class VerdictStore[Verdict: CrashVerdict]:
     """The `records` below `prefix`, by name. `lease` must outlast `TTL_SECONDS`."""
 
     store: Store

@@ -5,8 +5,6 @@ They wait unprepared, because only an engine can render a chat. Invariant: the q
 admit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

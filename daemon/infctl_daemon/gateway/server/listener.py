@@ -1,7 +1,5 @@
 """A listening port of the gateway: connection limits, TLS, and errors for bytes that are not HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

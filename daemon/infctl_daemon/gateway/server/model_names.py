@@ -1,7 +1,5 @@
 """Resolves the `model` of a request to a served model and a LoRA adapter."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The routes that describe models: OpenAI's `/v1/models`, and SGLang's `/model_info` and `/server_info`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass, field

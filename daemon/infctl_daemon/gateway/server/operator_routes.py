@@ -1,7 +1,5 @@
 """SGLang's routes for operators, which reach every group: metrics, flushing caches and profiling."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """The one way in for a generation request: prepare it, admit it, start its streams, and respond."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

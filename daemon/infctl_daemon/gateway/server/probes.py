@@ -3,8 +3,6 @@
 A probe is rendered, dispatched and measured like a client's chat. It takes only a slot that is free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

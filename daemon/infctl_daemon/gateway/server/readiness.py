@@ -1,7 +1,5 @@
 """The response of `/ready`: whether new requests can be served, and where the routing table came from."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.routing.pairs import complete

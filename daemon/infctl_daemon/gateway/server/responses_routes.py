@@ -1,7 +1,5 @@
 """The routes of the Responses API that read stored responses."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

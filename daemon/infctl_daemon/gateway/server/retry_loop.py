@@ -4,8 +4,6 @@ Invariant: a request that loses its workers while it is prepared has the time an
 worker. So a chat, which a worker must render, fares like a completion.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -1,14 +1,11 @@
 """The routes of the client port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -56,8 +53,6 @@ from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.streams.abort import ABORTED, ARRIVAL, Arrival
 from infctl_daemon.gateway.telemetry.usage import IS_RELAYED, MODEL, UsageMeter
 from infctl_daemon.gateway.tools.routes import ToolRoutes
-
-T = TypeVar("T")
 
 PARSE_IN_THREAD_BYTES = 128 * 1024  # a smaller body is parsed too quickly to hold up other streams
 _ABORTED_EARLY = web.RequestKey[tuple[str, ChatRequest | RequestBatch, Opening]]("aborted_early")
@@ -243,7 +238,7 @@ class ClientRoutes:
         parsed = await self._parse(request, read_detokenize)
         return await self._answer(request, parsed.model, partial(detokenize, parsed))
 
-    def _with_images(self, parsed: T) -> T:
+    def _with_images[T](self, parsed: T) -> T:
         """Let a chat load its images, which it does only for a vision model."""
         if isinstance(parsed, ChatRequest):
             parsed.images = RequestImages(self.images)
@@ -259,7 +254,7 @@ class ClientRoutes:
 
         return await self.retries.serve(request, self.names.resolve(request, name or ""), respond)
 
-    async def _parse(self, request: web.Request, read: Callable[[bytes], T], *, is_json: bool = True) -> T:
+    async def _parse[T](self, request: web.Request, read: Callable[[bytes], T], *, is_json: bool = True) -> T:
         """Receive a body within the limits and pass it to `read`. Raises ClientError."""
         limits = body_limits(self.max_body, self.table.longest_context, self.images.limits.max_bytes)
         body = request[BODY] = await _read_body(request, limits.size + limits.media, self.auth.bounds.body)

@@ -5,8 +5,6 @@ in larger batches under load, so a process at 100 % may be well on time, and one
 Lateness is counted in the process's own CPU time, because refusing requests cannot cure a paused or busy host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -3,8 +3,6 @@
 An admin route that is missing here is refused all the same, because no engine lists it for the relay.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from infctl_daemon.gateway.errors import not_served

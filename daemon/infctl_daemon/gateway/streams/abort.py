@@ -3,8 +3,6 @@
 Clients choose their own ids, so an id means only its principal's requests. For an operator it means everyone's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

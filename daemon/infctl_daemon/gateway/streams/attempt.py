@@ -4,8 +4,6 @@ Invariant: a replay that carries state passes on no token before each of its wor
 On a pair, a first token or a completion that does not match the transfer fails the attempt.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, ClassVar, Protocol
 

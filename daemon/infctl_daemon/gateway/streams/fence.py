@@ -4,8 +4,6 @@ Invariant (R3, R5): a paused or presumed-dead gateway never overwrites its succe
 comparison *and* a record from another writer, never by an ambiguous response or by its own unacknowledged write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

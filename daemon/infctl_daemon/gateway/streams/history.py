@@ -3,8 +3,6 @@
 Only an attempt's start, first token and loss are recorded. The oldest attempts are dropped and counted.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ It is used for synchronous journalling, and after a process pause until ownershi
 buffer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -1,9 +1,7 @@
 """The interfaces through which a stream reaches the rest of the gateway, so that it imports none of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 
@@ -18,8 +16,6 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import FastPath
-
-S = TypeVar("S", contravariant=True)  # Stream, which imports this module
 
 
 class Placement(Struct, frozen=True):
@@ -70,7 +66,7 @@ class Queued:
     """The stream waits for a slot, or for its target to be prepared."""
 
 
-class Dispatch(Protocol[S]):
+class Dispatch[S](Protocol):
     """Starts and aborts attempts."""
 
     def dispatch(
@@ -80,7 +76,7 @@ class Dispatch(Protocol[S]):
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None: ...
 
 
-class StreamEvents(Protocol[S]):
+class StreamEvents[S](Protocol):
     """Receives a stream's life-cycle events, never single tokens."""
 
     def state_changed(self, stream: S) -> None: ...

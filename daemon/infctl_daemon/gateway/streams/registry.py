@@ -1,7 +1,5 @@
 """The running streams of a gateway, indexed by id and by launch, and the observers of their life cycle."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable
 

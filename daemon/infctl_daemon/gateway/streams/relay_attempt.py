@@ -4,8 +4,6 @@ The gateway sees no token ids, so it commits a placeholder for each output token
 Usage, deadlines and stall detection then work as for any stream, and nothing is retried after the first byte.
 """
 
-from __future__ import annotations
-
 from infctl.domain.model import Contract
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break

@@ -4,8 +4,6 @@ An ended request is retained for the resume window if it is resumable or has an 
 count and size, and evicts the oldest first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

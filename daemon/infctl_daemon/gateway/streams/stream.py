@@ -5,8 +5,6 @@ each step sees the state that the last one left. Frames that only add tokens to 
 through `grow` or a fast path; `machine.can_skip_step` says when that gives the same result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

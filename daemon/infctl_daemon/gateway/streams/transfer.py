@@ -4,8 +4,6 @@ Invariant: the room derives from the request, its epoch, the revision, both laun
 token range. A decode worker accepts KV only for its room, so KV of any other attempt cannot reach it.
 """
 
-from __future__ import annotations
-
 from infctl.domain.ids import room_of
 from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.transfer import TransferRecord

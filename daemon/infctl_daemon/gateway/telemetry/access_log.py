@@ -3,8 +3,6 @@
 The file is opened again for each batch, so rotating it needs no signal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -4,8 +4,6 @@ Invariants: nothing runs per token; a timer reads when some streams of each targ
 measures its own streams, and publishes its recoveries so that peers with nothing to move measure theirs too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each fault has one event, rewritten as streams recover and retained for days. It
 migrations and overload rejections are not faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -4,8 +4,6 @@ Only an attempt's first token and end are recorded. Statistics are computed on d
 minute.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field

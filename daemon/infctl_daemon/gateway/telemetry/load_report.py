@@ -1,7 +1,5 @@
 """Reports what this gateway has on each launch, for its etcd record and for the headroom metrics."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Publishing runs beside the transfer and may outlast the request. Nothing waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -16,8 +16,6 @@
 Spans contain no prompts, output or engine messages.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Stream details for operators: positions, budgets and attempts, but no tokens or text."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

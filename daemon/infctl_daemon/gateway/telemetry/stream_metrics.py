@@ -4,8 +4,6 @@ Nothing runs per frame. Log lines are deferred and written a few per loop iterat
 failover. They contain no prompts or output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

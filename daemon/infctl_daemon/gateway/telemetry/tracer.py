@@ -3,8 +3,6 @@
 Spans are built when a stream ends, never per token. A slow or missing collector delays no request.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Protocol

@@ -4,8 +4,6 @@ Invariant: a request counts once, at the gateway that owns it when its last choi
 nothing. No text that a client chose reaches a label or the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 
@@ -125,7 +123,7 @@ class UsageMeter(StreamObserver):
             usage.set_error(error.error, error.code)
             is_authenticated = error.error is not ErrorType.UNAUTHORIZED
             raise
-        except (asyncio.CancelledError, ConnectionError):
+        except asyncio.CancelledError, ConnectionError:
             if CLIENT_REQUEST not in request:  # otherwise its client may come back
                 usage.set_error(ErrorType.CANCELLED)
             raise

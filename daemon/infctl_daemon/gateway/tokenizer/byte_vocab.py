@@ -4,8 +4,6 @@ Such a vocabulary spells a printable byte as its Latin-1 character, and the othe
 from U+0100 on (GPT-2's `encoder.py`, which `tokenizers` follows). A byte-fallback vocabulary has tokens like `<0xE6>`.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Loads each tokenizer once and verifies its digest. An endpoint whose tokenizer file has changed is not routable."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

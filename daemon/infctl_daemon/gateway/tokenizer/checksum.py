@@ -1,7 +1,5 @@
 """The CRC-32 of token ids, which event ids carry so that a client can resume at a verified position."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Sequence

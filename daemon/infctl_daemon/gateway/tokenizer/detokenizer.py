@@ -4,8 +4,6 @@ It never emits a partial character or text that may turn out to begin a stop str
 strings and stop tokens unless `no_stop_trim` is set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Final
 

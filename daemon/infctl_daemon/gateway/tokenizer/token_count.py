@@ -7,8 +7,6 @@ contains, the chance that it is rejected is at most 1 / CERTAINTY. A text within
 is left to the exact count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

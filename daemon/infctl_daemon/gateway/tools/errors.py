@@ -1,7 +1,5 @@
 """Turns the ledger's storage failures into client errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Invariant: a claim is granted only after etcd has confirmed it, and every write 
 read. A gateway keeps no state about a call, so any gateway serves any step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 New output could repeat the call under another key, and its effect with it. Only requests with tools are checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

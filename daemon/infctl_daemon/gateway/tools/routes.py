@@ -1,7 +1,5 @@
 """The routes under `/v1/tool-executions/{key}`. Each principal has a ledger of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -4,8 +4,6 @@ Every key is on a lease that outlasts the retention. A principal's new records a
 key for each period, so that concurrent claims do not conflict and the counts expire with the records.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tells whether a failure to connect is the engine's or the gateway's own."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -4,8 +4,6 @@ A frame needs no task and no timer. A connection comes from the connection pool 
 once the response has been read completely.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

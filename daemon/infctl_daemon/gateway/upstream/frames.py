@@ -4,8 +4,6 @@ Engine output is untrusted. A frame that is malformed, belongs to another reques
 tokens, or has an id outside the vocabulary raises `BadFrame`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from functools import lru_cache
 from typing import Any, Final
@@ -148,7 +146,7 @@ class IncrementalReader(FrameReader):
             size, _, body = chunk.partition(b"\r\ndata: ")
             try:
                 wire = _read_incremental(body)
-            except (msgspec.MsgspecError, ValueError):
+            except msgspec.MsgspecError, ValueError:
                 return None
             is_next = wire.rid == self._rid and wire.at == self.count + len(ids)
             is_steady = wire.ids and wire.meta is None and wire.error is None

@@ -1,7 +1,5 @@
 """When each launch last sent a frame, and detection of process pauses. Every frame passes through here."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

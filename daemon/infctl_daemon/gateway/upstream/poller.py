@@ -5,8 +5,6 @@ batch never waits, each stream's frames stay in order, and the transport reports
 the transport also reads and writes, and what it has decrypted in one turn of the event loop is a batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select
@@ -170,7 +168,7 @@ class Poller:
                         pieces.append((fd, data))
                         size += len(data)
                         continue
-                except (BlockingIOError, InterruptedError):
+                except BlockingIOError, InterruptedError:
                     continue
             _, transport = self._sockets[fd]
             self.unregister(fd)  # EOF or error: the transport reads the rest and reports it

@@ -5,8 +5,6 @@ an unused engine has none. Losing an idle connection is no evidence about the en
 an ordinary failed attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

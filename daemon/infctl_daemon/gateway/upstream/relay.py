@@ -3,8 +3,6 @@
 Embeddings and reranking go straight to their routes, so they also work without the plugin.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

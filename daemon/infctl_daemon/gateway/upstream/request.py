@@ -1,7 +1,5 @@
 """Builds the engine request for an attempt: always streamed, and with token ids."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Invariant: no counter in `/metrics` falls because a worker has died or is slow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Combines the metrics of a gateway's workers. What a dead worker had counted at its last scrape stays in the sums."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
@@ -76,7 +74,7 @@ def _add(totals: Totals, metric: Metric, reading: Reading) -> None:
             histogram = totals[labels] = Histogram(metric.bounds)
             histogram.counts, histogram.total = value
             if isinstance(before, Histogram):
-                histogram.counts = list(map(operator.add, histogram.counts, before.counts))
+                histogram.counts = list(map(operator.add, histogram.counts, before.counts, strict=False))
                 histogram.total += before.total
         elif isinstance(before, int | float):
             totals[labels] = _NOT_SUMMED.get(metric, operator.add)(before, value)

@@ -1,7 +1,5 @@
 """What a supervisor and its workers send each other. Only they have the socket pair, so messages are pickled."""
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import socket

@@ -1,7 +1,5 @@
 """One worker process, as its supervisor sees it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

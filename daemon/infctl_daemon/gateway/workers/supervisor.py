@@ -4,8 +4,6 @@ To `main` and to a successor it looks like a `Gateway`. It passes each new conne
 and reads none of their bytes. Invariant: a worker gets connections only once it can serve as well as the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A worker process: a whole gateway that gets its settings and its connections from the supervisor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import faulthandler

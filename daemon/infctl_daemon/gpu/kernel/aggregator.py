@@ -5,8 +5,6 @@ are reported as lost records; a GPU's recovery actions (Xid 154) are delivered t
 wins.
 """
 
-from __future__ import annotations
-
 import math
 
 from infctl.domain.gpu.events import GpuEvent, LineSeen, ReaderChanged, RecordsLost

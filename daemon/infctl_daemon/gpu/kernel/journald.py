@@ -4,8 +4,6 @@ Only entries from the kernel transport count. The source is up only after the fi
 silently if there is no journal. The child is stopped with the reader, through its own handle.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -3,8 +3,6 @@
 Reads are unbuffered and non-blocking. An overwritten or oversized record counts as a gap.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

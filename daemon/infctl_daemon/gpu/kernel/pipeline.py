@@ -4,8 +4,6 @@ Invariants: only the kernel facility counts, because anyone can write the others
 counted; a position is saved only after the lines before it were delivered, except for repeat counts.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

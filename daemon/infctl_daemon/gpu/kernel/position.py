@@ -4,8 +4,6 @@ A position is written a second after its events were delivered, so a crash repea
 thread replaces the file, so a slow disk does not block reading. A position is valid only within its boot.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 
@@ -32,7 +30,7 @@ def read_position(path: Path, boot_id: str) -> Position:
     """Return the saved position, or an empty one if the file is missing, invalid or from another boot."""
     try:
         saved = msgspec.json.decode(path.read_bytes(), type=Position)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         saved = Position()
     if not boot_id or saved.boot_id != boot_id:
         return Position(boot_id=boot_id)

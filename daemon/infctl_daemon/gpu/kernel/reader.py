@@ -4,8 +4,6 @@ Invariants: every read failure is reported and retried with backoff; memory stay
 restart, only about the last second of events is repeated, and lines logged during the downtime count as new.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

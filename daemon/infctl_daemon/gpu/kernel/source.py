@@ -1,7 +1,5 @@
 """The interface shared by the /dev/kmsg and journald sources."""
 
-from __future__ import annotations
-
 import os
 import select
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A "lost" or "reset required" result ends the sample. Unsupported fields are retr
 action is read first, because later calls may fail.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -4,8 +4,6 @@ Invariants: an event set is used only while its handles are current; an error le
 never blamed on a GPU; a flood of equal events becomes one line per second. Only Xid events carry an Xid.
 """
 
-from __future__ import annotations
-
 import ctypes
 import threading
 import time

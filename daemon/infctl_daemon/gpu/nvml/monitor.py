@@ -5,8 +5,6 @@ one more is started; restarts back off until a good sample arrives. An error tha
 silence, invalid output and an unexpected exit do not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -3,8 +3,6 @@
 Any failure of a call, including an unreadable result, raises `NvmlCallError`.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -78,7 +76,7 @@ def call(nv: Any, function: Callable[[], Any]) -> Any:
         raise NvmlCallError(int(error.value)) from None
     except AttributeError:  # the binding is older than the call
         raise NvmlCallError(NO_FUNCTION) from None
-    except (ValueError, TypeError, OverflowError):  # undecodable text or an invalid number
+    except ValueError, TypeError, OverflowError:  # undecodable text or an invalid number
         raise NvmlCallError(0) from None
 
 
@@ -281,5 +279,5 @@ def field_value(answer: Any) -> int:
         raise NvmlCallError(0)
     try:
         return int(getattr(answer.value, _MEMBERS[answer.valueType]))
-    except (ValueError, OverflowError):  # not a number, or infinite
+    except ValueError, OverflowError:  # not a number, or infinite
         raise NvmlCallError(0) from None

@@ -4,8 +4,6 @@ Nothing here blocks the loop, even on a full pipe or a stuck child. A stuck chil
 longer than `MAX_LINE` is a protocol error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 Lines are bounded in both directions. An oversized or unknown line from the child is a protocol error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Handles are reopened when the GPU count changes and, with backoff, after a GPU i
 keeps its PCI address and UUID in samples.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Always-healthy simulated GPUs with the interface of `NvmlMonitor`, for trials and drills."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Errors of the read-only API, in the same format as the gateway's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Bundles are redacted when they are saved. Downloads have a deadline, and a client that stops reading is disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any
@@ -52,7 +50,7 @@ class IncidentRoutes:
                         await response.write(chunk)
                 await response.write_eof()
             return response
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             if request.transport is not None:
                 request.transport.abort()
             raise ConnectionResetError("bundle download aborted") from None

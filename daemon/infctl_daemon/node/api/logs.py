@@ -4,8 +4,6 @@ Engines print their arguments, so engine keys are redacted. Responses are bounde
 that stops reading is disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator
@@ -81,7 +79,7 @@ class LogRoutes:
                     async with asyncio.timeout(WRITE_DEADLINE):
                         await response.write(chunk)
                 await response.write_eof()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             # abort, so that the client can tell that the response is incomplete
             if request.transport is not None:
                 request.transport.abort()

@@ -1,7 +1,5 @@
 """Collects the node daemon's metrics at scrape time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from infctl.domain.group.machine import Phase

@@ -3,14 +3,12 @@
 Field names match those in logs and etcd (snake_case); times are RFC 3339 UTC.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -35,9 +33,6 @@ if TYPE_CHECKING:
 
 _STARTING = frozenset({Phase.SPAWNING, Phase.LOADING, Phase.CANARY})
 SUPERVISED_BY = "session"  # a process session, whose members are found by scanning
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class NodeReporter:
@@ -69,7 +64,7 @@ class NodeReporter:
         self.collect_metrics: Callable[[], Iterable[Family]] = lambda: ()
         self.list_targets: Callable[[], list[dict[str, Any]]] = list
 
-    async def in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def in_thread[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*args, **kwargs))
 
     def close(self) -> None:

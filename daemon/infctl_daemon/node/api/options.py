@@ -1,7 +1,5 @@
 """Resolves and validates the read-only API's listen address. The flag overrides the file."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Routes of the read-only API. Each is a GET without a body, with a deadline and typed errors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -7,8 +7,6 @@ If the API is on loopback and the engines are not, a second listener at the engi
 gateways. Those take an engine key, so that listener uses the engines' certificate, if any.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

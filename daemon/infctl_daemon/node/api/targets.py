@@ -4,8 +4,6 @@ Only control hosts do, so that the traffic and the series grow no faster than th
 end of its join until it is deleted, whether or not it runs. A store outage changes nothing (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,16 +1,11 @@
 """Works out from the keys under `groups/` and `intents/` which nodes each group and intent concerns."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from infctl.domain.operations.intents import CLOSED, FOR_DAEMONS
 from infctl.store.codec import BadRecord, Record, decode
 from infctl.store.records.cluster import GroupSpec, LaunchPlan, LaunchRecord
 from infctl.store.records.intents import Hold, Intent, IntentStatus
 
 Parts = tuple[str, ...]
-R = TypeVar("R", bound=Record)
 
 
 def spec_in(parts: Parts, value: bytes | None) -> GroupSpec | None:
@@ -103,7 +98,7 @@ class Assignments:
         return _try_decode(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))
 
 
-def _try_decode(kind: type[R], value: bytes | None) -> R | None:
+def _try_decode[R: Record](kind: type[R], value: bytes | None) -> R | None:
     try:
         return decode(kind, value) if value is not None else None
     except BadRecord:

@@ -4,8 +4,6 @@ Events are kept for about ten minutes. During a store outage they wait in a boun
 Duplicates within 30 seconds are suppressed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

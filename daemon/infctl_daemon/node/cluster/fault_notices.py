@@ -1,7 +1,5 @@
 """Builds a group's fault notices: one per launch, however often the write is retried."""
 
-from __future__ import annotations
-
 import msgspec
 
 from infctl.domain.causes import explains

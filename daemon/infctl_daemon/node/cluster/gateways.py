@@ -4,8 +4,6 @@ Each gateway rewrites its load every two seconds, so a watch would flood every n
 only when its lease changes, which happens on every restart. A store outage changes nothing (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The spare is granted in advance, so that writing a notice takes one round trip. 
 both are replaced when they are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -5,8 +5,6 @@ store says so (R5), and is then replaced; a previous run's lease is resumed if i
 lease is never overwritten, so of two daemons with the same name only the first acts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

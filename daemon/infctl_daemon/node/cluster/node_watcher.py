@@ -8,8 +8,6 @@ pools and hosts. Invariants:
   node. Its keys are then delivered as deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Sequence

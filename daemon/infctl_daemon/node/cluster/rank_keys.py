@@ -4,8 +4,6 @@ Invariants: a key is written under the node's current lease and rewritten under 
 is registered and has no fault notice; only the latest value is written; an ended launch leaves no key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

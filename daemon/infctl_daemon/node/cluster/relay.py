@@ -3,8 +3,6 @@
 One daemon of the cluster runs this. It starts by notifying every node, which covers the time in which none did.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 

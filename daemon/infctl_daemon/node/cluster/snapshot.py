@@ -1,7 +1,5 @@
 """This node's latest snapshot of the part of the store that concerns it."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 

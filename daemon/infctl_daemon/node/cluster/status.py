@@ -1,7 +1,5 @@
 """Writes status keys in the background, coalescing changes. A failed write is retried with the newest value."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

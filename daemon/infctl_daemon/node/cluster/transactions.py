@@ -10,8 +10,6 @@ Invariants:
   unexplained one, and an exit replaces one that only followed it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

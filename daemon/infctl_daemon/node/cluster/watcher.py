@@ -4,11 +4,8 @@ Changes are delivered in order, and a relist replaces the earlier keys. During a
 effect (R5); the outage and the recovery are logged once each.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, Interrupted, KeyValue, Relist, Store, WatchItem
@@ -18,7 +15,6 @@ RETRY_SECONDS = 0.5
 
 OnChange = Callable[[str, bytes | None, int], None]
 Change = tuple[str, bytes | None, int]
-T = TypeVar("T")
 
 
 class Listing:
@@ -69,7 +65,7 @@ class StoreWatcher:
             for prefix in self._prefixes:
                 tasks.create_task(self._follow(prefix, revision + 1), name=f"watch {prefix}")
 
-    async def read_with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def read_with_retries[T](self, read: Callable[[], Awaitable[T]]) -> T:
         logged_reason = ""
         while True:
             try:

@@ -5,8 +5,6 @@ finding on any of its hosts requires it; only the owner acts on the whole launch
 rank key or kills its own processes. A launch that was not yet known when a verdict came gets it at the next sample.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

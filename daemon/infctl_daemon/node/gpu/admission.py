@@ -4,8 +4,6 @@ Invariants: nothing starts on a GPU that is held or being checked, and nothing n
 runs as soon as the GPU is idle, whether or not a group is waiting; with checks disabled, none stays pending.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace

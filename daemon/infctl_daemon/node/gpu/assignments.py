@@ -4,8 +4,6 @@ GPUs named in the specification take precedence. Otherwise NVML's list of memory
 first visible GPUs are assumed. A name is resolved once per launch, because losing a GPU shifts the other indexes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

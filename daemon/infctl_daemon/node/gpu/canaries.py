@@ -4,8 +4,6 @@ Invariants: a check never runs beside a worker; each GPU has one check at a time
 lets the group start, and is repeated when the group's interpreter or environment changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

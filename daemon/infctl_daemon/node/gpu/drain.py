@@ -4,8 +4,6 @@ The launch already gets no new requests. It is stopped when the engine is idle, 
 that ends meanwhile, or that an operator drains, is left alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl.domain.causes import Cause

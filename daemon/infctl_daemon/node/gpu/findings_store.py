@@ -4,8 +4,6 @@ The file is replaced atomically in the background, with the newest state only. A
 as empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

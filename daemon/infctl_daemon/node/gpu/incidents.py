@@ -3,8 +3,6 @@
 Bundles are written one at a time in a thread, and nothing waits for them. Overflow is logged and dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ Invariants: during a reset nothing starts on the GPU and NVML is paused, because
 or ineffective reset is left to the operator; each attempt is recorded on disk before it is made.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
@@ -149,5 +147,5 @@ class GpuResetter:
 def _read_history(file: Path) -> _ResetHistory:
     try:
         return msgspec.json.decode(file.read_bytes(), type=_ResetHistory)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return _ResetHistory()

@@ -1,7 +1,5 @@
 """Creates the GPU watch from the daemon's settings."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Mapping

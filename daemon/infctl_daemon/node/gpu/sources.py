@@ -1,7 +1,5 @@
 """Runs the two sources of GPU events: the kernel log and the NVML child. Each survives a failure of the other."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

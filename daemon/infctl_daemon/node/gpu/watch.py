@@ -4,8 +4,6 @@ Invariants: each event is one non-blocking step; a finding's id is the fault id 
 unknown state blocks new launches but never stops running ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set

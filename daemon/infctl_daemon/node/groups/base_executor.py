@@ -4,13 +4,11 @@ Invariants: only effects from the state machine's `step` are executed; a kill an
 concurrently; every failure becomes an event, and a store failure always becomes `StoreFailed` (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from infctl.domain.causes import Cause, Evidence, classify
 from infctl.domain.errors import InfctlError, StartFailed, StoreError
@@ -23,12 +21,10 @@ from infctl_daemon.runtime.local_errors import is_local_error
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
-Effect = TypeVar("Effect")
-Event = TypeVar("Event")
 STUCK = "stuck"
 
 
-class BaseExecutor(ABC, Generic[Effect, Event]):
+class BaseExecutor[Effect, Event](ABC):
     """`post` puts an event into the state machine's queue. `is_next_launch_due` asks whether another is to start."""
 
     def __init__(

@@ -4,8 +4,6 @@ A file in `deleted/` marks that moment, so the wait continues across restarts. N
 anywhere in the cluster, while etcd is unreachable (R5), or while one of its launches may have processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The conditions in a group's status, such as Live and Ready, each with the time of its last transition."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from infctl.domain.group.health import HealthCondition

@@ -1,7 +1,5 @@
 """Executes one group's effects, each as a task with a deadline, and posts the results as events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -252,7 +250,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
                 try:
                     await launch.engine.learn_task()
                     version = await launch.engine.weight_version()
-                except (NotReady, Rejected):
+                except NotReady, Rejected:
                     version = ""
                 if version and version != launch.model.revision:
                     why = f"serves weights {version!r}, not {launch.model.revision!r}"

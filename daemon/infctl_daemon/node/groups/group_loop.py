@@ -3,8 +3,6 @@
 Each step is recorded before its effects start, so replaying the recording must give the same effects (R10).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

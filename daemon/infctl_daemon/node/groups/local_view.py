@@ -1,7 +1,5 @@
 """A uniform view of a launch on this host, whether the node is its owner or a member."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

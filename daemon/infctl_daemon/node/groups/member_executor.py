@@ -1,7 +1,5 @@
 """Executes one member's effects, each as a task, and posts the results as events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """The actor for this node's member of a group: feeds queued events to the member state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

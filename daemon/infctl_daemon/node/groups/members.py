@@ -4,8 +4,6 @@ Invariants: nothing starts before the store has been listed; a member is ended w
 store, but never because the store is unreachable (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl.domain.causes import Cause

@@ -4,8 +4,6 @@ Invariants: streams are listed when a gateway disappears, not watched; a stream 
 is aborted, so a returning or competing gateway notices; a store outage aborts nothing (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Finds out whether gateways blame a request for a group's crashes. It polls, so that quiet nodes get no traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ Invariants: two drains never decide on the same view; a permit counts only while
 so a release that is lost blocks nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

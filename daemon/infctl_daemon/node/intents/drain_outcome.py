@@ -1,7 +1,5 @@
 """Determines from stream records what a stop did to running streams: migrated, finished or cut."""
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl.domain.errors import RequestStoreUnavailable, StoreError

@@ -3,11 +3,8 @@
 Listeners are not called before the first complete list. During a store outage the last view stays in effect (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
@@ -17,8 +14,6 @@ from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.node.cluster.watcher import StoreWatcher
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import cancel_and_wait
-
-T = TypeVar("T")
 
 
 class ClusterDrainView:
@@ -81,7 +76,7 @@ class ClusterDrainView:
             self._log.error("ignoring a record that cannot be decoded", key=key, why=error.message)
 
     @staticmethod
-    def _update(records: dict[str, T], name: str, record: T | None) -> None:
+    def _update[T](records: dict[str, T], name: str, record: T | None) -> None:
         if record is None:
             records.pop(name, None)
         else:

@@ -4,8 +4,6 @@ Invariants: only effects from `step` are executed; every failure becomes an even
 even if it comes after the drain has finished, or a previous run took it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass

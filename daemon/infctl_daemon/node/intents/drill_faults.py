@@ -4,8 +4,6 @@ The intent is marked running before the fault is injected, so a restarted daemon
 reverts the fault when its time is up, even after a restart or if the requester is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -4,8 +4,6 @@ Invariants: a group has at most one drain at a time; its hold is written when th
 drain fails or is undone; each status change is in one transaction with its effects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
@@ -281,7 +279,7 @@ class IntentHandlers:
                 try:
                     await entry.write(entry.next_status(State.RUNNING, groups=progress))
                     reported = progress
-                except (StoreError, BadRecord):
+                except StoreError, BadRecord:
                     progressed.set()
             await asyncio.sleep(MIN_PROGRESS_INTERVAL)
 

@@ -4,8 +4,6 @@ Invariants: a finished drain's hold is an operator's decision, and stays; the wa
 write compares what was read afresh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -5,12 +5,9 @@ executor does its own share once; a restarted daemon resumes a started drain; a 
 until it is undrained, so no restart brings it back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from infctl.domain.backoff import backoff
 from infctl.domain.errors import StoreError, UsageError
@@ -42,10 +39,9 @@ from infctl_daemon.node.intents.status import RETENTION_SECONDS, RETRY_FIRST, RE
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 _KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
-T = TypeVar("T")
 
 
-async def _retry(call: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](call: Callable[[], Awaitable[T]]) -> T:
     """Call until etcd responds; the daemon's shutdown cancels it."""
     delays = backoff(RETRY_FIRST, RETRY_MAX)
     while True:

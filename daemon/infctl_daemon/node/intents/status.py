@@ -4,8 +4,6 @@ Invariants: a status is written by compare-and-swap, in one transaction with its
 the intent and its statuses are durable until every executor has closed its own, then expire within hours.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -4,11 +4,9 @@ A launch is adopted only if its key file exists and its main and serving process
 time, boot). Its registration in the store is checked later, when the launch is published.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import yaml
@@ -28,8 +26,6 @@ from infctl_daemon.proc import ports, procfs
 from infctl_daemon.proc.container import Container
 from infctl_daemon.proc.state_file import GroupState
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
-
-T = TypeVar("T")
 
 MAX_TRIES = 3
 RETRY_SECONDS = 0.5
@@ -123,7 +119,7 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     try:
         keys = yaml.safe_load(path.read_text(encoding="utf-8"))
         key = keys["api-key"]
-    except (OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
+    except OSError, ValueError, KeyError, TypeError, yaml.YAMLError:
         key = None
     if spec is None or pool is None or model is None or not isinstance(key, str):
         raise AdoptionFailed(Cause.DAEMON_RESTARTED, f"{path} or the launch's state record is missing")
@@ -162,7 +158,7 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     return launch
 
 
-def _try_convert(value: dict[str, Any] | None, kind: type[T]) -> T | None:
+def _try_convert[T](value: dict[str, Any] | None, kind: type[T]) -> T | None:
     try:
         return msgspec.convert(value, kind) if value is not None else None
     except msgspec.ValidationError:

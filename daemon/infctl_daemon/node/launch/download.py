@@ -4,8 +4,6 @@ A download counts against the load deadline only while it makes no progress. The
 when all of them have the model, so that no rank times out waiting for a host that is still downloading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

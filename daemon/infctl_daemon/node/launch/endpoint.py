@@ -1,7 +1,5 @@
 """Builds a launch's endpoint record for gateways."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from infctl.domain.engine.flags import (

@@ -1,7 +1,5 @@
 """Queries a running engine for its parsers, version and settings, and fills in what an older daemon did not record."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence
@@ -62,7 +60,7 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
             reading = asyncio.to_thread(loaded_contents, launch, scales, launch.started)
             contents = await asyncio.wait_for(reading, max(timeout, 60.0))
             launch.engine.cache_salt = engine_settings.cache_salt(settings, contents)
-    except (NotReady, TimeoutError):
+    except NotReady, TimeoutError:
         return False
     launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)
     launch.kv_tokens = engine_settings.kv_tokens(settings)

@@ -3,8 +3,6 @@
 A disk error loses the record but never blocks the next launch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 

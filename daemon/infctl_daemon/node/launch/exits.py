@@ -1,7 +1,5 @@
 """Classifies the exit of an engine process: which process it was, its status and the cause."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path

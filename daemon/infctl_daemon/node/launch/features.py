@@ -1,7 +1,5 @@
 """Shares through the store which sampling features a pool's clients use, so that its launches warm up for them."""
 
-from __future__ import annotations
-
 import contextlib
 
 from infctl.domain.errors import StoreError
@@ -45,6 +43,6 @@ async def read_recent(context: NodeContext, pool: str) -> frozenset[str]:
     try:
         listing = await context.store.range(context.keys.pool_features(pool), timeout=STORE_DEADLINE)
         uses = [decode(FeatureUse, kv.value) for kv in listing.kvs]
-    except (StoreError, BadRecord):
+    except StoreError, BadRecord:
         return frozenset()
     return frozenset(use.feature for use in uses if now_ms() - use.at_ms < RETENTION_MS)

@@ -4,8 +4,6 @@ Invariants: one failure is enough, because each costs a load, unless it may be a
 for what was left out only if something speaks against the verdict, because its clients would pay for a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The gate asks for no key. SGLang serves it on the engine's address, and the engine plugin moves it to loopback.
 """
 
-from __future__ import annotations
-
 import aiohttp
 
 from infctl.config.host_address import LOOPBACK
@@ -49,5 +47,5 @@ async def _request(context: NodeContext, launch: Launch, method: str, path: str)
     try:
         async with context.http.request(method, url, timeout=TIMEOUT) as response:
             return response.status == 200
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return False

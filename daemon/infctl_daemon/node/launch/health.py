@@ -4,8 +4,6 @@ Invariants: each layer has at most one check in flight, with a deadline; a failu
 counts against the engine; nothing is left running when the watch ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@ Invariants: the plan is retried until it is stored or the launch ends; a host is
 never because the store is unreachable (R5); only a rejected plan ends a launch here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 
@@ -132,7 +130,7 @@ async def publish_plan(context: NodeContext, launch: Launch) -> str:
     while not launch.ending:
         try:
             rejection = await write_plan(context.store, context.keys, launch.plan)
-        except (StoreError, BadRecord):
+        except StoreError, BadRecord:
             await asyncio.sleep(RETRY_SECONDS)
             continue
         return rejection.why if rejection is not None else ""

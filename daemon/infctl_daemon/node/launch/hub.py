@@ -5,8 +5,6 @@ one. Once a node has downloaded a commit, it does not contact the hub for it aga
 files. The token reaches the child through a pipe or the inherited environment only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
@@ -188,7 +186,7 @@ def _find_downloaded(receipt: Path, min_version: int = SELECTION_VERSION) -> str
             return ""
         sizes = {name: Path(earlier.snapshot, name).stat().st_size for name in earlier.files}
         return earlier.snapshot if all(sizes[name] >= size for name, size in earlier.weight_sizes.items()) else ""
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return ""
 
 

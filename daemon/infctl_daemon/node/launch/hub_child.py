@@ -5,8 +5,6 @@ answered its first report with a line. The child exits when stdin closes, so it 
 huggingface_hub is imported only here, to keep it out of the daemon's memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

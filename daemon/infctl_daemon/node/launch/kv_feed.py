@@ -5,8 +5,6 @@ leave this module. The engine connects to these sockets and never waits for them
 that replica are forgotten, because a removal may be among what was missed (R9).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets
@@ -112,7 +110,7 @@ class KvFeed:
             at = time.monotonic() - max(0.0, time.time() - batch.ts)
             for event in batch.events:
                 self._apply(replica, event, at)
-        except (msgspec.MsgspecError, ValueError, OverflowError):
+        except msgspec.MsgspecError, ValueError, OverflowError:
             self._reset(replica, complete=False)
         if self._replicas[replica].cache.tokens > MAX_TOKENS:
             self._reset(replica, complete=False)

@@ -4,8 +4,6 @@ A file in `kv-memory/` of the state directory names each folder that this node h
 daemon knows its groups (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

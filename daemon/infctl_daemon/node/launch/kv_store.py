@@ -4,8 +4,6 @@ The store is an optimisation, so nothing here keeps a launch from starting, and 
 folder, which may hang.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -13,7 +11,7 @@ import time
 from collections import ChainMap, Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,7 +29,6 @@ from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
 from infctl_engine.kv_tier import COUNTS, PUBLISHED, Settings
 
-T = TypeVar("T")
 SWEEP_INTERVAL = 10.0
 SWEEP_DEADLINE = 300.0
 CREATE_DEADLINE = 60.0
@@ -235,7 +232,7 @@ def publish_times(context: NodeContext, launch: str) -> dict[str, float]:
     return dict(ChainMap(*_read_reports(temporary_of(context, launch) / PUBLISHED, dict[str, float])))
 
 
-def _read_reports(folder: Path, kind: type[T]) -> Iterator[T]:
+def _read_reports[T](folder: Path, kind: type[T]) -> Iterator[T]:
     """Read the ranks' files, which the engines' user may have replaced with anything. Blocking."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         for path in folder.glob("*.json"):

@@ -5,8 +5,6 @@ are recorded on disk before anyone else learns of them; it is gone only when no 
 in /dev/shm are removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

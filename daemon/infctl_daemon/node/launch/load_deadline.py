@@ -4,8 +4,6 @@ Invariants: progress on one host counts on all, because their ranks wait for eac
 `Restart.longest_load`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Whatever can be rejected is rejected here, before the model loads. A member foll
 its own port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable
@@ -236,7 +234,7 @@ async def _older_daemon_exists(context: NodeContext, spec: GroupSpec) -> bool:
             return False
         kvs = (await context.store.range(context.keys.nodes)).kvs
         return any(not decode(NodeLease, kv.value).content_revisions for kv in kvs if kv.key.endswith("/lease"))
-    except (OSError, StoreError, BadRecord):
+    except OSError, StoreError, BadRecord:
         return True  # unknown (R5)
 
 

@@ -3,8 +3,6 @@
 The controller reads the result in the node's status, and stops no group for a revision that its hosts cannot run yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ Invariants: a claim is saved to the state file before its event is posted; a lau
 retried; without a definite result from the store a method raises, and the caller retries (R5).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

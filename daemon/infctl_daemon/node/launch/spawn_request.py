@@ -1,7 +1,5 @@
 """Builds a launch's spawn request, with a temporary directory of its own and access for the engines' user."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

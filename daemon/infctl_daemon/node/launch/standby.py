@@ -4,8 +4,6 @@ Invariants: a standby has no generation and no key in the store; it loads only o
 is used only if a cold start would run the same; its failure never touches the group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -145,7 +143,7 @@ class Standby:
         while self.launch is not None or self._spec is not None:
             try:
                 await self._reconcile()
-            except (StoreError, TimeoutError):
+            except StoreError, TimeoutError:
                 pass  # nothing changes on an inconclusive response (R5)
             except Exception as error:
                 self._context.log_of(self._group).exception("cannot supervise the standby")

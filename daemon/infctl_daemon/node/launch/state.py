@@ -1,7 +1,5 @@
 """The in-memory state of one launch on this host."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -1,7 +1,5 @@
 """Finds the ranks of a launch that a signal has stopped (process state T)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

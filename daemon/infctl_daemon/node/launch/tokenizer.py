@@ -4,8 +4,6 @@ A question costs an import of SGLang in the engine's interpreter, so answers are
 files. A model's own tokenizer.json is never rewritten: its digest decides which groups continue each other's streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

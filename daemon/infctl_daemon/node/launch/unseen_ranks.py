@@ -1,7 +1,5 @@
 """Detects an engine that serves from outside its launch, as one does behind a `docker run` in `spec.python`."""
 
-from __future__ import annotations
-
 import time
 
 from infctl.domain.errors import StartFailed

@@ -5,8 +5,6 @@ is suspect after two faults in a day that no other GPU shared, since a shared fa
 fault of another process that the GPU's workers outlive.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.gpu import events as ev

@@ -5,8 +5,6 @@ a line that names its cause) never changes a GPU's state; an unknown Xid is reco
 GPU is recorded for the node and all GPUs are sampled. Replayed lines open findings quietly.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.gpu import events as ev

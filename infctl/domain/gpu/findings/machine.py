@@ -12,8 +12,6 @@ reboot, an observed reset or an operator's command (a suspect also by its canary
 the GPU is released. Minor findings expire. No event or clock value raises; a clock that steps back counts as stopped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import replace

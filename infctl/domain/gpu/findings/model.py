@@ -1,7 +1,5 @@
 """A finding: one problem with a GPU or with a host's GPU monitoring."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -5,8 +5,6 @@ changes nothing; two consecutive "none" actions close driver-owned findings; a G
 becomes unknown.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -4,12 +4,10 @@ Invariants: there is one open finding per (GPU, key); a repeat is counted and ne
 bounded, and minor findings are evicted first; `time` never decreases; tables in `Findings` are never mutated.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.model import Finding, Source
@@ -30,8 +28,6 @@ OVERFLOW_KEY = ("", -1)  # the overflow key of the counters
 MAX_TIMESTAMP = 1e11  # epoch seconds; later values are invalid
 FOLLOW_UP_SECONDS = 60.0  # seconds between a fault and its follow-ups
 
-K = TypeVar("K")
-V = TypeVar("V")
 MeaningOf = Callable[[KernelLine], XidMeaning]
 
 
@@ -143,14 +139,14 @@ class Transition:
             self.change(warned=without(self.state.warned, name))
 
 
-def bounded(table: dict[K, V], limit: int) -> dict[K, V]:
+def bounded[K, V](table: dict[K, V], limit: int) -> dict[K, V]:
     """Drop the oldest entries of `table` in place; pass a copy."""
     while len(table) > limit:
         del table[next(iter(table))]
     return table
 
 
-def without(table: dict[K, V], key: K) -> dict[K, V]:
+def without[K, V](table: dict[K, V], key: K) -> dict[K, V]:
     """Return a copy of `table` that lacks `key`."""
     return {other: value for other, value in table.items() if other != key}
 

@@ -5,8 +5,6 @@ deadline; every `StopRouting` is followed by a `Judge`; "none" lowers only class
 driver, and never below a class already settled. Releasing a held GPU requires a canary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 All other driver lines, such as register dumps and boot messages, are ignored.
 """
 
-from __future__ import annotations
-
 import re
 
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind

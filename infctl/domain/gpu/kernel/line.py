@@ -1,7 +1,5 @@
 """A parsed kernel log line that concerns a GPU."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ The format is `UNIT Nonfatal XC0 i0 Link 13 (0x… 0x… …)`; columns may be p
 registers missing or truncated.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Invariants: no input raises, and parsing takes linear time. `parse` trusts the a
 that acts on a line must read records and accept only facility 0 (see `record`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

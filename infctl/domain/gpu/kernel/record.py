@@ -3,8 +3,6 @@
 Invalid input returns None and never raises. Facility 0 is the kernel's; user space cannot write it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 KERNEL = 0

@@ -4,8 +4,6 @@ Invariants: pid, name and the comma after the number are optional; unknown numbe
 because every repetition in a pattern is bounded or matches a single class.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import field, fields, make_dataclass
 from functools import lru_cache

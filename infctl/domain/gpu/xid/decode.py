@@ -4,8 +4,6 @@ Invariants: a number that is not in the catalogue is unknown, never harmless; th
 its row, and less severe only where the exact details are known.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

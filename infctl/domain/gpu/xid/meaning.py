@@ -1,7 +1,5 @@
 """The meaning of one Xid or SXid: a catalogue row, possibly adjusted by the line's text or the cluster policy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.gpu.types import FaultClass

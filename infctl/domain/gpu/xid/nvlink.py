@@ -4,8 +4,6 @@ An NVLink 5 event names its unit in the text and in the low bits of the first re
 The error status is a bit set, except for the link firmware units (NETIR), where it is a number.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

@@ -3,8 +3,6 @@
 `reason` is for the event log.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from infctl.domain.operations.planner.spec import Host, Template

@@ -1,7 +1,5 @@
 """Where a pool's rollout stands in this plan: its new and old groups, and what they have shown. It decides nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Invariants: the count stays within its bounds; it rises to at most twice the gro
 are not asked for again; it falls by one at a time, and only if the rest could have carried the load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 from math import ceil, inf

@@ -3,8 +3,6 @@
 The daemons enforce `minReady` and the disruption budget again. The rules here are stricter, so a drain seldom waits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 

@@ -1,7 +1,5 @@
 """The input of a plan: one complete snapshot of the cluster. Everything in it comes from the store."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Decides what a pool's status must record: a retry, a revert, a promotion, a host to avoid or a replica count."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.operations.planner import history, host_failures, retry

@@ -1,7 +1,5 @@
 """What the new and the old groups of a rollout have served in the last minute, and whether that is enough to judge."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from math import ceil
 from statistics import median

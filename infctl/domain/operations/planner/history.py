@@ -4,8 +4,6 @@ Invariants: the newest revision is the spec's; the stable one is never dropped; 
 template changes or it is retried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

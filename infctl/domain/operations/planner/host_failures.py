@@ -3,8 +3,6 @@
 A host is the pool's last choice until the failure is forgotten. During a back-off it comes even after those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Invariants: a GPU is taken while any spec names it, would use it by default, or 
 removes becomes free in the same plan.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """Which replica has which GPUs, in a form that a search can change cheaply. A change returns a new layout."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -4,8 +4,6 @@ A replica moves as soon as its target has room. When none has, others step aside
 stop. For example, to swap A and B on two full nodes: A stops, B moves to A's node, and A starts on B's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

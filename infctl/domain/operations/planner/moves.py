@@ -3,8 +3,6 @@
 Invariant: moves that await an operator's drain reserve nothing and disturb nobody until then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 

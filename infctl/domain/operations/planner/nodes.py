@@ -4,8 +4,6 @@ Invariants: a node is lost only after it was seen without a lease for `LOST_AFTE
 missing at once, their groups may still serve behind a partition, so they are replaced but not fenced or removed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil
 

@@ -3,8 +3,6 @@
 The search is best-first, and moves each replica at most once. `move_order` finds out how to get to such a layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush

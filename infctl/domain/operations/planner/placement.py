@@ -5,8 +5,6 @@ are spread over the values of `spread_by`, then over nodes; among equals one tha
 fullest, which keeps whole nodes free for large groups.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set

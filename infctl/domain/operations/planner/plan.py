@@ -1,7 +1,5 @@
 """Plans the next step for every pool (R10). A plan depends only on the snapshot and on timers that may be lost."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

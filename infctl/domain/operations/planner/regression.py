@@ -4,8 +4,6 @@ Proof needs enough samples, and a difference above a ratio and a margin. Latency
 the gateways' one-minute window.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 

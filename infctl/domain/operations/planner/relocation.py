@@ -5,8 +5,6 @@ are stored only if they end with a place for every group that they touch; one ro
 budget, and the roles take turns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sorts a pool's groups by what should become of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

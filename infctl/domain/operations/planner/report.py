@@ -1,7 +1,5 @@
 """Describes a pool's groups for its status. The text holds no times, so it changes only when the pool does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

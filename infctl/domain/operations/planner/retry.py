@@ -3,8 +3,6 @@
 A try begins only if no serving group has to stop for it. It is judged like the first, and the delays grow.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.operations.planner.assessment import Assessment

@@ -4,8 +4,6 @@ Invariant: a decision that later plans depend on (the target, a promotion, a rep
 in the status before any action follows from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

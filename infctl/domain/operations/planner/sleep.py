@@ -7,8 +7,6 @@ pool that then fits and whose files are there; waiting pools wake in the order o
 beside them. Yielding stops nothing, and ends when nobody waits any more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ A type that has a namesake in `infctl.store` holds the fields of that record tha
 are, so their fields keep their names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

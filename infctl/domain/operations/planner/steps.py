@@ -4,8 +4,6 @@ Invariants: a group is removed only once it has stopped or its owner is lost; a 
 `Availability`; old groups make room only if all new ones would then fit, and once their hosts have the new files.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,13 +3,10 @@
 Losing it is safe: the controller then waits and measures again before it acts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-T = TypeVar("T")
 MAX_SAMPLES = 60  # in a window
 MAX_GAP = 15.0  # after more seconds than this between plans, nothing is known about the time between
 
@@ -28,15 +25,15 @@ class Timers:
         self._after: dict[Hashable, Any] = {}
         self.now = now
 
-    def recall(self, key: Hashable, default: T) -> T:
+    def recall[T](self, key: Hashable, default: T) -> T:
         """Return what the previous plan remembered."""
         return cast("T", self._before.get(key, default))
 
-    def remember(self, key: Hashable, value: T) -> T:
+    def remember[T](self, key: Hashable, value: T) -> T:
         self._after[key] = value
         return value
 
-    def first(self, key: Hashable, value: T) -> T:
+    def first[T](self, key: Hashable, value: T) -> T:
         """Return the value given in the first of the consecutive plans that asked for `key`."""
         return self.remember(key, self.recall(key, value))
 
@@ -44,7 +41,7 @@ class Timers:
         """Check whether a condition held in any of the consecutive plans that asked for `key`."""
         return self.remember(key, holds_now or self.recall(key, False))
 
-    def window(self, key: Hashable, sample: T, seconds: float) -> list[T]:
+    def window[T](self, key: Hashable, sample: T, seconds: float) -> list[T]:
         """Add a sample, and return those of the last `seconds`."""
         samples = [(at, value) for at, value in self._before.get(key, ()) if self.now - at < seconds]
         if not samples or self.now - samples[-1][0] >= seconds / MAX_SAMPLES:

@@ -5,8 +5,6 @@ to the output. Four more terms stand for what the choice costs other requests: a
 batch, a crowd on one copy, and evictions. A chat's next turn shares its prefix with no running request, so it stays.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The least-loaded routing policy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
 

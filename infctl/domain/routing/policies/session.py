@@ -1,7 +1,5 @@
 """Pins a session to an endpoint by rendezvous hashing, so that all gateways agree without sharing state."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Mapping, Sequence

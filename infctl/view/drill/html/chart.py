@@ -1,7 +1,5 @@
 """The SVG chart of a drill run: events, token rate and one bar per request. Time 0 is the first fault."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape

@@ -1,7 +1,5 @@
 """The HTML report around the charts: scenario, verdict, checks and earlier runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from html import escape
 

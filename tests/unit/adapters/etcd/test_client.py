@@ -1,7 +1,5 @@
 """The etcd client's retry and failover rules, against a scripted server."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Classification of etcd errors, using messages captured from etcd 3.4.23, etcd 3.5.1 and gRPC."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """When a silent etcd stream is pinged and when it times out, using a manual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

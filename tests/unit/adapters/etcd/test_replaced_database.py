@@ -1,7 +1,5 @@
 """The etcd client refuses to use a database that was replaced or rolled back. Members are scripted."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

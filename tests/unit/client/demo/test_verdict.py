@@ -1,7 +1,5 @@
 """The demo's verdict follows from its observations and names each violated guarantee."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A drill's endpoint watch: cancelling a wait, and a network cut that removes no endpoint."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

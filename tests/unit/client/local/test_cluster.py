@@ -1,7 +1,5 @@
 """A dev cluster's gateway is restarted on another port if its port is taken during start-up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

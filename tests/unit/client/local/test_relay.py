@@ -1,7 +1,5 @@
 """A cut relay withholds data and disconnects, and delivers them in order once it is restored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

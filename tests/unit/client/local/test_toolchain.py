@@ -16,8 +16,7 @@ def write_python(path, version, *, has_headers=True):
 
 @pytest.fixture(autouse=True)
 def host(tmp_path, monkeypatch):
-    """It has all that SGLang needs, but infctl runs on Python 3.13."""
-    monkeypatch.setattr("sys.executable", str(write_python(tmp_path / "bin/python3", "3.13")))
+    """It has all that SGLang needs."""
     write_python(tmp_path / "bin/python3.12", "3.12")
     write_script(tmp_path / "bin/c++", "true")
     monkeypatch.setattr(toolchain, "_DEFAULT_CUDA", str(write_cuda(tmp_path / "cuda")))

@@ -1,7 +1,5 @@
 """`infctl bump` is one conditional transaction and leaves the same keys as a fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.client.ops.bump import FenceTarget, bump, read_launch

@@ -1,7 +1,5 @@
 """The plan, progress and result of a node drain, as shown to the operator."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

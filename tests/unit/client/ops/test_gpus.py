@@ -1,7 +1,5 @@
 """Which GPU findings an operator can clear, including the pending check of a GPU that is gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.client.ops.gpus import write_clear

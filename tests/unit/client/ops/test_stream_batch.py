@@ -1,7 +1,5 @@
 """Bulk stream operations: a result per stream, bounded concurrency, and no effect after an owner change."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """If the response to a write is lost, the error says that it may have been applied and how to check."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from unittest.mock import AsyncMock
 

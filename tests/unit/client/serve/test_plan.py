@@ -1,7 +1,5 @@
 """What `infctl serve --dry-run` makes of an SGLang command line and of the machine."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """A snapshot is read at one revision, despite concurrent writes and compactions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

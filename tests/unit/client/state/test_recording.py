@@ -1,7 +1,5 @@
 """A recording replays the recorded state and contains no secrets; other files are rejected."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from datetime import UTC, datetime

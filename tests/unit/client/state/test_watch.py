@@ -1,7 +1,5 @@
 """A watched snapshot equals a fresh read after any sequence of writes, deletes and compactions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

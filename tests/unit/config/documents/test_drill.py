@@ -1,7 +1,5 @@
 """Drill documents: the built-in ones are valid, and errors are reported with their line."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.config.documents.drill import find, read_drills, shipped

@@ -1,7 +1,5 @@
 """Group and Pool documents: all errors in one pass, with line, key and hint; one canonical stored form."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import hypothesis.strategies as st

@@ -1,7 +1,5 @@
 """The Policy document: errors with their lines, the canonical stored form, and applying changes."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

@@ -1,7 +1,5 @@
 """A pool's replicas, templates and rollout: validation, notes, the stored spec, and when a change takes effect."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A gateway reachable from other hosts allows anonymous clients only if configured to."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

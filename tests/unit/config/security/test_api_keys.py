@@ -1,7 +1,5 @@
 """The API keys file: parsing, validation errors and adding keys."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

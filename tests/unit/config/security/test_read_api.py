@@ -1,7 +1,5 @@
 """The read-only API needs a token or client certificates to listen beyond loopback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A drill accepts only a finding about its own fault, and answers only for the findings that it has caused."""
 
-from __future__ import annotations
-
 import re
 
 from infctl.config.documents.drill import shipped

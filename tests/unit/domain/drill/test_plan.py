@@ -1,7 +1,5 @@
 """Drill planning: target selection, refusals and abort conditions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Drill verdicts: each violated guarantee fails its own check and no other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Document validation and the daemon reject the same engine flags and variables, in every spelling."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.config.documents.load import load_documents

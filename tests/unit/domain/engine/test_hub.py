@@ -1,7 +1,5 @@
 """Parsing of Hugging Face ids, and selection of the files to download."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.engine.hub import Repo, needed_files, repo_of, weight_files

@@ -1,7 +1,5 @@
 """The token limit and the cache salt that follow from an engine's settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

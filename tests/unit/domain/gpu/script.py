@@ -1,7 +1,5 @@
 """Test driver for the GPU findings state machine: a host with two GPUs and a manual clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.gpu import events as ev

@@ -1,7 +1,5 @@
 """Health checks on a GPU sample (ok, bad or unknown), and the check before a launch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

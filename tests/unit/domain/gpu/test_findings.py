@@ -1,7 +1,5 @@
 """GPU findings: what stops routing, how the driver's verdict settles a finding, and what closes it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing of every known format of GPU driver messages, and of lines that only resemble them."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

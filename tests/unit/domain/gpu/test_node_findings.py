@@ -1,7 +1,5 @@
 """Host-level GPU findings: NVSwitch faults, lines without an Xid, replayed lines, a hung driver and limits."""
 
-from __future__ import annotations
-
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings import machine
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity

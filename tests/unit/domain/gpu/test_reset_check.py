@@ -1,7 +1,5 @@
 """Each precondition for an automatic GPU reset."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How the group state machine reacts to GPU faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

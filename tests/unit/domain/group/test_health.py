@@ -1,7 +1,5 @@
 """The health state machine: which evidence stops routing to a launch, and which ends it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """When an engine's heartbeat counts as stalled."""
 
-from __future__ import annotations
-
 from infctl.domain.group.heartbeat import Heartbeat
 
 

@@ -1,7 +1,5 @@
 """Drain holds: a held group keeps serving until it is stopped, and is not restarted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.group import events as ev

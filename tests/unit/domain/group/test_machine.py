@@ -1,7 +1,5 @@
 """Single transitions of the group state machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import get_args
 

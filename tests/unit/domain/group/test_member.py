@@ -1,7 +1,5 @@
 """Single transitions of the state machine for a member host of a multi-host launch."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 import pytest

@@ -1,7 +1,5 @@
 """The ways back for a failed group: its retry timer, and the verdict that a request caused its crashes."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.causes import Cause

@@ -1,7 +1,5 @@
 """Single transitions of the drain state machine. Interleavings are tested in tests/property."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The drain forecast: which streams finish, migrate or are interrupted."""
 
-from __future__ import annotations
-
 from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.drain_forecast import Forecast, RunningStream, forecast
 

@@ -1,7 +1,5 @@
 """SLO error budgets: how gateways report fault impact, and how it is summed and presented."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any

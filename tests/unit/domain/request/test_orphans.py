@@ -1,7 +1,5 @@
 """Which engine requests of a dead gateway may be aborted, and when."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Planning the request that continues a stream on another worker."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

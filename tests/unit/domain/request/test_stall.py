@@ -1,7 +1,5 @@
 """A worker is stalled only when its streams are silent and its heartbeat does not advance."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.request.stall import OutputStall, StallVerdict, StreamStall, WorkerActivity

@@ -1,7 +1,5 @@
 """The cache-aware and session policies, and the prefix cache that a gateway keeps for each replica."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

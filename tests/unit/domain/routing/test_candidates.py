@@ -1,7 +1,5 @@
 """Routing with cached candidates gives the same results as routing each request from scratch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

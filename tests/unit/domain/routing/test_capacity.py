@@ -1,7 +1,5 @@
 """Whether the surviving groups can absorb a loss: slots, KV cache, prefill rates and unrecoverable streams."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

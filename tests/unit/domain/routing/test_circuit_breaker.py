@@ -1,7 +1,5 @@
 """Circuit breakers: when a failing worker's circuit opens, and how a trial request closes it."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.routing.circuit_breaker import (

@@ -1,7 +1,5 @@
 """Routing to prefill/decode pairs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The replay budget: how much recovery runs at once, and when a replay cannot meet its deadline."""
 
-from __future__ import annotations
-
 from infctl.domain.model import Endpoint
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.replay_budget import BestRate, fits, in_time, update_rate, urgency

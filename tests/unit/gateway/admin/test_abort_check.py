@@ -1,7 +1,5 @@
 """Cancel-to-idle: which load reports count, and when excess requests raise an alarm."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from types import SimpleNamespace

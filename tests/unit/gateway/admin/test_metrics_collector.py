@@ -1,7 +1,5 @@
 """Metrics exposition: both formats, bounded series, and no blocking of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 

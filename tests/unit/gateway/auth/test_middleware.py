@@ -1,7 +1,5 @@
 """Rate limits count new requests, not resumes or cancels."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Per-key limits: quota is reserved up front and refunded if unused."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.api_key import KeyLimits

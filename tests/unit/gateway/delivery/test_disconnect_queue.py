@@ -1,7 +1,5 @@
 """A mass disconnect does not delay the remaining clients."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import pairwise

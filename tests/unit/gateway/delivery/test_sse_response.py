@@ -1,7 +1,5 @@
 """The headers of a streaming response go out with its first frame, before any task runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Which output stalls cause a failover, and which do not."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Quarantine after connection failures, unless half of the groups fail at once."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

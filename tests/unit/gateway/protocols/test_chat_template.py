@@ -1,7 +1,5 @@
 """Rendering a chat on a worker: failover, timeouts and invalid responses."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Per-request gateway options."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.routing.admission import Priority

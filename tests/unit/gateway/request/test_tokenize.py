@@ -1,7 +1,5 @@
 """Tokenising prompts: long text does not block the event loop, and text over the context length is rejected."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

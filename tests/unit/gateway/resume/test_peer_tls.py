@@ -1,7 +1,5 @@
 """Mutual TLS between gateways: only a gateway's certificate is accepted, and rejections are logged."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

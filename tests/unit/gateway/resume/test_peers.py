@@ -1,7 +1,5 @@
 """The peer port rejects and disconnects callers without the peer key."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

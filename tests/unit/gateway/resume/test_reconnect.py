@@ -1,7 +1,5 @@
 """Reconnects: probing the owner, the state that survives a takeover, and the client's errors."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

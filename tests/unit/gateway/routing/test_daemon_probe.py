@@ -1,7 +1,5 @@
 """Daemon probes: only a clear response about the right launch affects routing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

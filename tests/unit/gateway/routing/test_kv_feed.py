@@ -1,7 +1,5 @@
 """KV events, from an engine's messages through the daemon's feed into a gateway's prefix index."""
 
-from __future__ import annotations
-
 import random
 import time
 

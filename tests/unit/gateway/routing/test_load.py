@@ -1,7 +1,5 @@
 """A group's load when several gateways send to it."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.model import Endpoint

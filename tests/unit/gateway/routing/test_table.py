@@ -1,7 +1,5 @@
 """The cached routing candidates always equal a fresh computation."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

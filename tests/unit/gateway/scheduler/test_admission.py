@@ -1,7 +1,5 @@
 """Admission order and limits; a disconnected client frees its slot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import replace

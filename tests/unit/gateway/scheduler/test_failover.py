@@ -1,7 +1,5 @@
 """Failover order, and blame for engine crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Endpoint updates start and stop the migration of a launch's streams."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Connection limits of a listener, in total and per address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

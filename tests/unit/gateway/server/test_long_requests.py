@@ -1,7 +1,5 @@
 """Requests that run for long: their deadlines, their keys in etcd, and their relay by another gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

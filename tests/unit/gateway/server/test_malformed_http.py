@@ -1,7 +1,5 @@
 """Malformed or incomplete HTTP gets a short 4xx or a closed connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Model names, key permissions and CORS on the client port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """An internal error in the request pipeline leaves no stream running."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request

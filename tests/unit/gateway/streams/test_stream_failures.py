@@ -1,7 +1,5 @@
 """An internal error fails only the affected stream."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Latency statistics per launch, and their expiry."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl_daemon.gateway.telemetry.latency import SAMPLES, WINDOW, LatencyStats, LatencyTracker, quantile

@@ -1,7 +1,5 @@
 """Each failover is counted once under the right labels, and logged without the stream's text."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

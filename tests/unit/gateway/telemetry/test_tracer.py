@@ -1,7 +1,5 @@
 """Trace propagation, sampling and export; an unreachable collector delays no request."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from argparse import Namespace

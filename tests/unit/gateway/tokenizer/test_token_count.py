@@ -1,7 +1,5 @@
 """Counting in pieces never refuses a text that fits, and stops early on one that does not."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

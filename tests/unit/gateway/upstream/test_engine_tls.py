@@ -1,7 +1,5 @@
 """Engine certificates: invalid ones are not installed, and a gateway needs their CA to route."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

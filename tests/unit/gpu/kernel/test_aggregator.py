@@ -1,7 +1,5 @@
 """Kernel log lines are aggregated in bounded memory without losing a distinct event."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.gpu.events import GpuEvent, LineSeen, ReaderChanged, RecordsLost

@@ -1,7 +1,5 @@
 """A kernel log record becomes a new event, a replayed event or a gap, or is ignored."""
 
-from __future__ import annotations
-
 import time
 
 import structlog

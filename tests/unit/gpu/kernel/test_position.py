@@ -1,7 +1,5 @@
 """The read position in the kernel log survives a daemon restart, but not a reboot."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

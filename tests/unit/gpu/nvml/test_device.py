@@ -1,7 +1,5 @@
 """Sampling one GPU: unsupported and failed fields, cached values, and errors that end the sample."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """NVML events: which ones carry an Xid, and how floods are coalesced."""
 
-from __future__ import annotations
-
 import ctypes
 from dataclasses import dataclass
 from typing import Any

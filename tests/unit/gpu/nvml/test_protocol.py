@@ -1,7 +1,5 @@
 """The line protocol between the NVML child and its parent."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.gpu.events import DeviceEvent

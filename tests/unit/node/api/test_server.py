@@ -1,7 +1,5 @@
 """The read-only API's authentication, connection limits, timeouts and typed errors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Which hosts a daemon lists for Prometheus, and what it says of its snapshots."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A daemon receives everything that concerns its node, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

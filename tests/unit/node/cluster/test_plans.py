@@ -1,7 +1,5 @@
 """Store writes of a multi-host launch: its plan is written once, and the first host's fault notice wins."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 

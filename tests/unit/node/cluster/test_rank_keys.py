@@ -1,7 +1,5 @@
 """Rank keys on the in-memory store: late, uncertain and rejected writes, new leases and concurrent removal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 

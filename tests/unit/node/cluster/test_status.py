@@ -1,7 +1,5 @@
 """A removed replica leaves no status behind, and its successor's status is safe."""
 
-from __future__ import annotations
-
 import asyncio
 
 from infctl_daemon.node.cluster.status import StatusWriter

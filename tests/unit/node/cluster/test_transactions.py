@@ -1,7 +1,5 @@
 """The owner's transactions on the in-memory store, including late, uncertain and rejected writes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any

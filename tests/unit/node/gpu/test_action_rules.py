@@ -1,7 +1,5 @@
 """The invariants of GPU actions and assignments, one rule per test."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """GPU verdicts applied to local and multi-host launches: stop routing, restore, kill or drain."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

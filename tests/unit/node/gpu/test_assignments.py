@@ -1,7 +1,5 @@
 """Mapping ranks to GPUs: from the spec, from NVML's process list, or by default order."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

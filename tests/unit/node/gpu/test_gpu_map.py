@@ -1,7 +1,5 @@
 """Identifying GPUs when the latest sample does not cover all of them."""
 
-from __future__ import annotations
-
 from infctl.domain.gpu.findings.machine import restore
 from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl_daemon.node.gpu.assignments import complete_sample, pcis_of

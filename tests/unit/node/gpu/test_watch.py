@@ -1,7 +1,5 @@
 """The GPU watch with fake sources: samples, kernel log lines, daemon restarts and update frequency."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tracking this node's members of other nodes' launches, for any order of listed and watched keys."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

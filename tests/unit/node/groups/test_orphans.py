@@ -1,7 +1,5 @@
 """A starting daemon probes a gateway that is missing from the store before it aborts that gateway's streams."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from types import SimpleNamespace

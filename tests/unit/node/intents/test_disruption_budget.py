@@ -1,7 +1,5 @@
 """The disruption budget: two drains never both take the last spare group, and dead holders do not count."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

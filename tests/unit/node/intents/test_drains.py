@@ -1,7 +1,5 @@
 """A drain of a multi-host group completes only when its processes have exited on every host."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

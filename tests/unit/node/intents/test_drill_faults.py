@@ -1,7 +1,5 @@
 """A daemon injects a drill fault only if the policy allows it, at most once, and always reverts it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

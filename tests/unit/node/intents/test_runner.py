@@ -1,7 +1,5 @@
 """Intents shared by several daemons: each does its share, and the records stay until the last has finished."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A failed adoption is retried, and finally reported as a lost launch."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """CPU replicas get cores of their own, whatever the order in which they start and are replaced."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The parsers, adapters and settings that a daemon reads from an engine and publishes to gateways."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

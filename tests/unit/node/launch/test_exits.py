@@ -1,7 +1,5 @@
 """Evidence collected after a process exits: its cgroup's OOM kills and the tail of the engine's log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """How the daemon judges a canary response."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A group that was draining before a daemon restart gets no new requests, even before the store is listed."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

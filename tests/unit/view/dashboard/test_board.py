@@ -1,7 +1,5 @@
 """The dashboard's model: row order, alerts, recovery figures and latency history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any

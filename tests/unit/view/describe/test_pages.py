@@ -1,7 +1,5 @@
 """`describe` pages give each state's meaning, cause and next step, and tolerate incomplete data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 

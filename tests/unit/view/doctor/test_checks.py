@@ -1,7 +1,5 @@
 """`infctl doctor` reports each problem with its fix, and raises no false alarms."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

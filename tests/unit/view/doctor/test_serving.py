@@ -1,7 +1,5 @@
 """When `infctl doctor` calls a pool failed, degraded or fine, and which cause it gives."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

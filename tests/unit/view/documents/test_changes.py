@@ -1,7 +1,5 @@
 """For every kind, the reported changes equal the difference between two full listings."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

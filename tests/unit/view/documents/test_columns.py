@@ -1,7 +1,5 @@
 """Formatting of times and sizes, column alignment and wrapping, and documents of incomplete objects."""
 
-from __future__ import annotations
-
 import contextlib
 import io as std_io
 from datetime import UTC, datetime, timedelta, timezone

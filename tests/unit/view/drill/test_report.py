@@ -1,7 +1,5 @@
 """Drill reports as HTML, JUnit XML and trends."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Bystanders add up over gateways, and change no objective."""
 
-from __future__ import annotations
-
 from infctl.domain.operations.slo import Bystanders, FaultImpact, Indicator, Objective, measure, merge_impacts
 from infctl.store.fault_impact import event_of, impact_of
 from infctl.view.describe.context import PageContext

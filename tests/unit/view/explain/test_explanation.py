@@ -1,7 +1,5 @@
 """`infctl explain` states only what stored records show, each with its time."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

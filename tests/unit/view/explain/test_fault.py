@@ -1,7 +1,5 @@
 """A fault's timeline, from its first sign to the affected clients, is the same under each of its ids."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Conditions of `infctl wait` are evaluated from records and name the record that decided them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

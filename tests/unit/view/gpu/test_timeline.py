@@ -1,7 +1,5 @@
 """A GPU's timeline includes the streams that its fault migrated, even those that moved before the notice."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

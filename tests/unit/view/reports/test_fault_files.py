@@ -1,7 +1,5 @@
 """A fault bundle contains the whole timeline, with placeholders for people, addresses and secrets."""
 
-from __future__ import annotations
-
 import json
 
 from infctl.store.keys import Keys

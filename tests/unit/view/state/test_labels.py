@@ -1,7 +1,5 @@
 """Nodes are selected by their node.yaml labels, even while their daemon is down."""
 
-from __future__ import annotations
-
 import pytest
 
 from infctl.domain.errors import UsageError

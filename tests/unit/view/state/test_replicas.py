@@ -1,7 +1,5 @@
 """Outdated groups, replicas and rollouts look the same in `get`, `describe`, `explain`, `doctor` and the dashboard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

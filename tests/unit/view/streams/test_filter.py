@@ -1,7 +1,5 @@
 """Stream filters, migration targets and replay comparison."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every view of a stream shows its prepared move, and only the gateway's answer has the progress."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

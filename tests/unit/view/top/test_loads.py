@@ -1,7 +1,5 @@
 """`infctl top` sums counts over gateways, shows the slowest gateway's latencies, and null for missing values."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import msgspec

@@ -4,8 +4,6 @@ Ids, order and errors match SGLang's. A batch's id gets the suffixes `_0`, `_1`,
 call cannot be aborted by it; the samples of one prompt are adjacent.
 """
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ The default pause mode aborts every stream, polls each second until nothing is i
 frozen engine. A new weight version aborts every stream by default. Unloading an adapter waits for its requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

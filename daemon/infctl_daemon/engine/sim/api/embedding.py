@@ -1,7 +1,5 @@
 """`/v1/embeddings` and `/v1/rerank`. Each input passes the scheduler, so queue limits and faults apply to it."""
 
-from __future__ import annotations
-
 import base64
 import os
 import random

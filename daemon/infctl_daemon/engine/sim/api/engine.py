@@ -4,8 +4,6 @@ Running request ids are unique. An abort is forwarded only for an id that is run
 by prefix. All output that is ready for a client is sent in one write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -20,8 +20,6 @@ delay. `"call": true` waits for the next gateway request and counts only its tok
     clear                          undoes refuse, wrong_token, slow, hold, plugin, ignore_sigterm, diagnostics_freeze
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

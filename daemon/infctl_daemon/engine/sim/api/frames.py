@@ -4,8 +4,6 @@ Key order and spacing match recordings of the real engine (tests/conformance/rec
 fields are cached, so the cost of a cumulative frame does not grow with its length.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

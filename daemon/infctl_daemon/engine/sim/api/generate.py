@@ -5,8 +5,6 @@ nothing else. Two seconds after a stream ends, its ids are aborted, even if reus
 stream, and within four seconds otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

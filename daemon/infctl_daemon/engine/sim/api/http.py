@@ -4,8 +4,6 @@ Paths, status codes and bodies match the real server for the calls that gateways
 routes that need the scheduler hang when it does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

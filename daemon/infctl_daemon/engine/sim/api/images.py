@@ -1,7 +1,5 @@
 """Expand the image placeholders of a prompt, as a vision model's processor does."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

@@ -3,8 +3,6 @@
 Keys and their order match SGLang's. Values that have no meaning in a simulation still have SGLang's types.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime

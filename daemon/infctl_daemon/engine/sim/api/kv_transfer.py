@@ -7,8 +7,6 @@ A prefill engine holds an unfetched cache until an abort or a timeout.
 Drills and tests break a prefill engine's transfers through a file, as `infctl.client.local.paired` describes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -187,7 +185,7 @@ class KvTransfer:
             return ""
         except TimeoutError:
             return "no KV cache came in time"
-        except (EOFError, OSError):
+        except EOFError, OSError:
             await asyncio.sleep(self._options.lost_prefill_seconds)
             return f"Lost connection with prefill instance (bootstrap_addr: {host}:{port})"
         finally:

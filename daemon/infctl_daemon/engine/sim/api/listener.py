@@ -1,7 +1,5 @@
 """The engine's HTTP port, which an injected fault can close and reopen."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

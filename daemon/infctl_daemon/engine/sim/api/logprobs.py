@@ -4,8 +4,6 @@ The lists are cumulative and as long as the output ids. The prompt's entries are
 repeated in each one. Encoded lists are cached, so the cost of a frame does not grow with its length.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Results match those SGLang parsers, also for malformed calls. Any other parser finds nothing.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -3,8 +3,6 @@
 It parses nothing, so only an engine without parsers has this route.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Any

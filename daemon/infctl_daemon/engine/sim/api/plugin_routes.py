@@ -1,7 +1,5 @@
 """The engine plugin's routes. The plugin's own `TokenFeed` runs here, with infctl's parsers in place of SGLang's."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from typing import Any

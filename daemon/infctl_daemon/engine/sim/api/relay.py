@@ -1,7 +1,5 @@
 """The plugin's relay, with one of SGLang's routes behind it: a greedy `/api/generate`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

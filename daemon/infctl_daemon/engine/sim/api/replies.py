@@ -1,7 +1,5 @@
 """JSON helpers shared by the HTTP handlers."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from infctl_daemon.engine.sim.api.schema import Malformed

@@ -4,8 +4,6 @@ The first (`Malformed`) coerces like pydantic, so "2" is a number; the second (`
 gives HTTP 400, even for a stream.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any, NoReturn
 

@@ -4,8 +4,6 @@ Frames are written as they arrive, one write for each batch. A slow reader gets 
 only the newest frame. The body of an interrupted call is never terminated properly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from email.utils import formatdate

@@ -1,7 +1,5 @@
 """Response bodies of /tokenize and /detokenize."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

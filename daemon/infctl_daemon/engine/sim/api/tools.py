@@ -4,8 +4,6 @@ Only common mistakes are checked, recursively: type names, `properties`, `requir
 type names from databases and languages (varchar, int32, list[str]).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl.domain.parsing.tool_schema import SCHEMA_LISTS, SCHEMAS_BY_NAME, standard_type, subschemas

@@ -5,8 +5,6 @@ A malformed body gets HTTP 400, even for a stream (see `schema`). A well-formed 
 abort frame.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -4,8 +4,6 @@ They affect only gateway requests (whose ids are stream ids), never a daemon's c
 aborts requests that lost their connection, as SGLang does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

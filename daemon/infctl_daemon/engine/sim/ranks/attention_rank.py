@@ -4,8 +4,6 @@ As in SGLang, the ranks divide `--max-running-requests` and `--chunked-prefill-s
 `--max-total-tokens` and `--max-queued-requests`. A request holds memory exactly while it is running or chunked.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -5,8 +5,6 @@ finished request generates nothing more in that iteration. With speculative deco
 that the step has verified: the same ones as without it, but a varying number at once.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from infctl_daemon.engine.sim.ranks.request import Finish, Request

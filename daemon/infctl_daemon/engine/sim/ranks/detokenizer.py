@@ -4,8 +4,6 @@ Text lags the ids while a character is incomplete and is never retracted. As in 
 every stream while the load snapshot keeps advancing.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

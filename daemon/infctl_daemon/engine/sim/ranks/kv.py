@@ -7,8 +7,6 @@ The host tier is written through, which is SGLang's default. It holds a copy of 
 do not add up. A prefix goes to the shared store when it reaches the host tier.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from array import array

@@ -1,7 +1,5 @@
 """Publishes KV events in SGLang's format, with one token a page. The page hashes are the simulator's own."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A load reads its files at once, and says when a store with the given read rate w
 turns, as in SGLang's one thread for them. Writes take no simulated time.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import time

@@ -1,7 +1,5 @@
 """SGLang's launch gate: rank 0 waits before it loads the weights, until anyone posts to `/gate/activate`."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from http.server import BaseHTTPRequestHandler

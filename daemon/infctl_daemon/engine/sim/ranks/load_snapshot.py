@@ -5,8 +5,6 @@ shows an old timestamp while HTTP still responds. If it has a name in /dev/shm, 
 does, and so does each rank's segment (`leave_segment`).
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import secrets

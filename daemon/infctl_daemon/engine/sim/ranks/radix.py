@@ -4,8 +4,6 @@ A prefix is stored once, however many requests lock it. Only unlocked nodes are 
 from their ends. Ids are compared as packed bytes, so a match takes no Python step per token.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import OrderedDict
 from collections.abc import Iterator

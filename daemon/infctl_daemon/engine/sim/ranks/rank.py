@@ -4,8 +4,6 @@ A step ends only when every rank has replied, so one frozen rank stalls the grou
 peer exits, and returns when told to exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from infctl_daemon.engine.sim.ipc import PeerGone, Pipe

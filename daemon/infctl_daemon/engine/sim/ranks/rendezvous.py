@@ -4,8 +4,6 @@ Rank 0 listens only until all remote ranks have joined. Other clients are reject
 wait has a deadline. No rank loads before all have joined, and rank 0 serves only after all have loaded.
 """
 
-from __future__ import annotations
-
 import logging
 import selectors
 import socket
@@ -102,7 +100,7 @@ def _read_hello(pipe: Pipe) -> object | None:
     """What a connection has said of itself; None while it is not complete, "" when it makes no sense."""
     try:
         hello = pipe.poll(0)
-    except (PeerGone, OSError, ValueError, EOFError, TypeError):
+    except PeerGone, OSError, ValueError, EOFError, TypeError:
         return ""
     return "" if hello is None and pipe.buffered > _HELLO_BYTES else hello
 
@@ -114,7 +112,7 @@ def _admit_rank(pipe: Pipe, hello: object, options: Options, expected: set[int],
         log.error("rendezvous: refused a rank: %s", refusal)
         try:
             pipe.send(refusal)
-        except (PeerGone, OSError):
+        except PeerGone, OSError:
             log.info("rendezvous: it is gone already")
         pipe.sock.close()
         return

@@ -4,8 +4,6 @@ These are checked in SGLang's order: abort, stop string, stop token, length. Tok
 be the start of a stop string. As with the engine plugin, the last `carried` input ids count as its own output.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence

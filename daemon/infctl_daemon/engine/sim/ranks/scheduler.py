@@ -5,8 +5,6 @@ decode, one chunk a step, and the load snapshot is written between steps only: d
 is frozen, it shows the state from before. Attention ranks step together, so a step lasts as long as the slowest needs.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ They are valid blocks, so sweeps count their whole size and `infctl kv verify` a
 and so miss damage inside it.
 """
 
-from __future__ import annotations
-
 import secrets
 import zlib
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Both depend on the request's own output, so they start again in a replay unless that output is fed to them.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from infctl_daemon.engine.sim.sampling.matcher import Matcher

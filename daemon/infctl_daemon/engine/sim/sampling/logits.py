@@ -5,8 +5,6 @@ numbers. Without penalties or biases, the top token is that of `Vocabulary.choos
 tokens only, so a replay loses them without the plugin. The order is additive penalties, repetition factor, bias.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Match a regular expression byte by byte, and tell which bytes may come next."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Only common constructs are translated. Any other raises ValueError, and the simulator then ignores the grammar.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

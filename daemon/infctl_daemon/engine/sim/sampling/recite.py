@@ -3,8 +3,6 @@
 The next token still depends only on the prefix, so a replay of prompt + k tokens returns the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

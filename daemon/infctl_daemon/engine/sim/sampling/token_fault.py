@@ -1,7 +1,5 @@
 """What the `wrong_token` fault does to the model's output."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 TOKEN_FAULT_MODES = ("weights", "decode", "rounding", "nan", "flat")

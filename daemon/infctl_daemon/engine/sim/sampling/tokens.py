@@ -5,8 +5,6 @@ step takes constant time. Output is valid UTF-8 if the prompt is, and sometimes 
 token for each byte, so that faults can split a character.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container, Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives the encoders one choice of a chat as reasoning, text and tool calls, wherever it was parsed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Asks SGLang's own chat layer, through the engine plugin, for all that depends on the model (ADR 16)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from infctl.domain.parsing.output import ParserOptions

@@ -4,8 +4,6 @@ Parsers, ours or the client's, need their delimiters in the text, even when thes
 apply until a reasoning model has finished reasoning.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

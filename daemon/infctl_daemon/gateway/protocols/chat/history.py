@@ -3,8 +3,6 @@
 Content that tokenisation would lose (such as files) is rejected, never dropped silently.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

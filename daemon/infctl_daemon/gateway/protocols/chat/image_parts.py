@@ -1,7 +1,5 @@
 """The media parts of a chat's messages. A template needs only their places, so a worker renders them as `BLANK`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count, groupby
 from typing import Any

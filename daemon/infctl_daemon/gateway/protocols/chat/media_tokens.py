@@ -1,7 +1,5 @@
 """Asks a worker how many tokens its processor makes of media. That costs no time in its scheduler."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Every batch of tokens still gets a frame with an event id, so positions advance 
 no text while the parser buffers text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Parts, their order and their indexes depend only on the text, not on how it was 
 after a failover, and a resumed response continues inside the part where the client left off.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field

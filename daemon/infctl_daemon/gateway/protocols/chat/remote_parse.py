@@ -3,13 +3,11 @@
 SGLang's routes for that know neither the prompt nor how the output ended. Output that cannot be parsed is an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -21,8 +19,6 @@ from infctl.domain.parsing.tool_formats import GLM_PARSERS, format_of, remote_na
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
-
-T = TypeVar("T")
 
 PARSER_RAISED = 500  # the status of a worker's answer; any other worker would give the same
 PARSE_TIMEOUT = 5.0  # seconds for each of at most two calls
@@ -125,7 +121,7 @@ def _is_safe_to_parse(text: str, parser: str) -> bool:
     return text.count("<tool_call>") <= MAX_OPENINGS
 
 
-async def _call(call_worker: WorkerCall, path: str, body: dict[str, Any], decoder: msgspec.json.Decoder[T]) -> T:
+async def _call[T](call_worker: WorkerCall, path: str, body: dict[str, Any], decoder: msgspec.json.Decoder[T]) -> T:
     try:
         async with asyncio.timeout(PARSE_TIMEOUT):
             response = await call_worker(path, body)

@@ -1,7 +1,5 @@
 """Parses `POST /v1/chat/completions` into the input for the chat template and the generation settings."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any

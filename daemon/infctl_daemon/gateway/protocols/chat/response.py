@@ -1,7 +1,5 @@
 """Encodes `/v1/chat/completions` responses. A choice's first frame has the role; constant parts are encoded once."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

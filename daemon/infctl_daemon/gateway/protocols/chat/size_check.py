@@ -1,7 +1,5 @@
 """Rejects a chat that cannot fit the context before a worker renders it: `/tokenize` blocks the worker's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,11 +4,9 @@ A chat is rendered before it gets a stream. From then on it is generated and rep
 cannot disagree about it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -35,7 +33,6 @@ class _TokenizeReply(msgspec.Struct):
     tokens: list[int]
 
 
-Reply = TypeVar("Reply")
 _ONLY_TOKENIZE = frozenset({"add_special_tokens", "add_generation_prompt"})  # fields that the chat route ignores
 _PROBE_WORD = "xylophone"
 
@@ -105,7 +102,7 @@ async def render(rpc: WorkerRpc, like: EndpointRecord, rendering: dict[str, Any]
     return (await _post(rpc, like, "/tokenize", rendering, pin, _TokenizeReply)).tokens
 
 
-async def _post(
+async def _post[Reply](
     rpc: WorkerRpc, like: EndpointRecord, path: str, body: dict[str, Any], pin: str, reply_type: type[Reply]
 ) -> Reply:
     try:
@@ -129,5 +126,5 @@ async def _post(
         if len(reply.body) > SLICE_BYTES:
             return await asyncio.to_thread(parse_in_slices)
         return msgspec.json.decode(reply.body, type=reply_type)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         raise ClientError(ErrorType.INTERNAL, f"{reply.group} returned an invalid {path} response") from None

@@ -3,8 +3,6 @@
 The prompt has a placeholder for each item, which the engine's processor expands in every attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import Counter

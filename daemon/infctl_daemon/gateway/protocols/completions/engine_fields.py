@@ -1,7 +1,5 @@
 """Asks SGLang, through the engine plugin, about the fields of a completion that the gateway does not read."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

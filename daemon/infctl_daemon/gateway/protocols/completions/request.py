@@ -1,7 +1,5 @@
 """Parses `POST /v1/completions`: OpenAI's fields and SGLang's extensions."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from infctl_daemon.gateway.errors import invalid

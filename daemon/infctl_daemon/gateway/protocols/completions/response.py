@@ -1,7 +1,5 @@
 """Encodes `/v1/completions` responses. The constant parts of a frame are encoded once."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 Media fields are validated (`request.media`). Any other field is forwarded unchanged, unless `refused_fields` has it.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import msgspec

@@ -1,7 +1,5 @@
 """Encodes `/generate` responses: frames in SGLang's format, whose id is the stream's or the client's rid."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

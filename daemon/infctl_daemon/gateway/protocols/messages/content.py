@@ -1,7 +1,5 @@
 """Converts Anthropic's system prompt and content blocks to the messages of a chat template."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, Literal

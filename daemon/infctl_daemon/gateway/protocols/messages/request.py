@@ -3,8 +3,6 @@
 Other fields are named in `x-infctl-ignored`, among them those that only matter to Anthropic's service.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Annotated, Any, Literal
 

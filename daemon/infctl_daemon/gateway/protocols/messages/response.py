@@ -1,7 +1,5 @@
 """Encodes `/v1/messages` responses and errors in Anthropic's format."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -145,7 +143,7 @@ def _block(part: Part, text: str, signature: str) -> dict[str, Any]:
 def _input_of(arguments: str) -> dict[str, Any] | None:
     try:
         return _object_decoder.decode(arguments) or {}
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The fields of a request that its response repeats. The Open Responses schema requires them, set or not."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The ids of responses and their items. Both contain the request id, so they are the same at every gateway."""
 
-from __future__ import annotations
-
 from infctl.domain.ids import is_stream_id, request_of
 
 _ITEM_PREFIXES = {"message": "msg", "reasoning": "rs", "function_call": "fc", "custom_tool_call": "ctc"}

@@ -1,7 +1,5 @@
 """Translates input items to chat messages. As in SGLang, the items of one assistant turn become one message."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

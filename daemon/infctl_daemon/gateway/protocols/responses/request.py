@@ -1,7 +1,5 @@
 """Parses `POST /v1/responses`, and translates it to a chat once the stored items that it names are known."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from typing import Any, Literal

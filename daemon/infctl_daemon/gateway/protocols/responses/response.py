@@ -4,8 +4,6 @@ Events have sequence numbers instead of event ids. A background stream gets one 
 batched, so its events depend only on the tokens: any gateway can encode them again and skip those that a client has.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A custom tool becomes a function with one string argument, and a namespace one f
 left out: the gateway runs none, and the model does not know their schemas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 
@@ -123,7 +121,7 @@ def custom_input(arguments: str) -> str:
     """Return the input in the arguments of a custom tool's call; all of them if they have another shape."""
     try:
         (text,) = msgspec.json.decode(arguments, type=dict[str, str]).values()
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return arguments
     return text
 

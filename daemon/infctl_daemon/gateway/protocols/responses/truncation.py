@@ -4,8 +4,6 @@ System messages stay, a tool call is dropped only with its output, and what rema
 many templates require.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable

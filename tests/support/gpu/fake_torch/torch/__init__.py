@@ -1,7 +1,5 @@
 """As much of torch as the canaries use, on lists. FAKE_TORCH says how it misbehaves; never on our own path."""
 
-from __future__ import annotations
-
 import os
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """All-reduce through files beside the store's."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

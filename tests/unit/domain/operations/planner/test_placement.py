@@ -1,7 +1,5 @@
 """Where the planner puts groups, and what it says about those that fit nowhere."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """How the planner keeps a pool's groups running through scaling, faults and drains."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """How the planner rolls out a changed template, and when it goes back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest
