@@ -4,7 +4,7 @@
 set -euo pipefail
 
 agents="${XDG_CACHE_HOME:-$HOME/.cache}/infctl/agents"
-packages=(@openai/codex@0.177.3 opencode-ai@1.19.5)
+packages=(@openai/codex@0.182.0 opencode-ai@1.19.6)
 
 mkdir -p "$agents"
 exec 9>"$agents/lock"

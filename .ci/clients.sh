@@ -5,7 +5,7 @@ set -euo pipefail
 
 clients="${XDG_CACHE_HOME:-$HOME/.cache}/infctl/clients"
 requirements="$(dirname "${BASH_SOURCE[0]}")/../tests/support/clients/programs/requirements.txt"
-node_openai=6.49.0
+node_openai=7.83.0
 
 mkdir -p "$clients"
 exec 9>"$clients/lock"
