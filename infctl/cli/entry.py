@@ -98,7 +98,8 @@ def _dispatch(argv: list[str]) -> int:
         return 1
     except UsageError as error:
         command_path = error.ctx.command_path if error.ctx is not None else "infctl"
-        show(error.format_message(), "Usage", f"{command_path} --help", 2, as_json=as_json)
+        message = error.format_message().replace(": Value error, ", ": ", 1)  # pydantic's label says nothing
+        show(message, "Usage", f"{command_path} --help", 2, as_json=as_json)
         return 2
     except ClickException as error:
         show(error.format_message(), "Usage", "", 2, as_json=as_json)

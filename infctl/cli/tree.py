@@ -3,10 +3,10 @@
 import inspect
 import os
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
 
 import typer
-from typer.core import TyperGroup, TyperOption
+from typer.core import TyperCommand, TyperGroup
 
 from infctl.cli import io
 from infctl.cli.options import ClusterFlags
@@ -62,13 +62,29 @@ class LazyGroup(TyperGroup):
                 formatter.write_dl([(word.ljust(longest), entry[0]) for word, entry in section.items()])
 
 
+class _Command(TyperCommand):
+    """Its usage line shows each argument's metavar as written: Typer would repeat the brackets and dots in it."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        pieces = ["[OPTIONS]"]
+        for argument in self.params:
+            if argument.param_type_name == "argument":
+                name = argument.metavar or argument.display_name_raw
+                optional = name if name.startswith("[") else f"[{name}]"
+                pieces.append(f"{{{name}}}" if argument.required else optional)
+        return pieces
+
+
 def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
     """Build a command. Any command with `--yes` may prompt, so it also gets `--no-input`."""
     app = typer.Typer(
         add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, context_settings=dict(SETTINGS)
     )
-    app.command(name, help=help)(_expand_cluster_flags(callback))
+    app.command(name, cls=_Command, help=help)(_expand_cluster_flags(callback))
     command: Any = typer.main.get_command(app)
+    for parameter in command.params:
+        if parameter.param_type_name == "argument" and not parameter.help:
+            parameter.hidden = True  # its row would only repeat the usage line, with a Python type
     for position, option in enumerate(command.params, 1):
         if "--yes" in option.opts:
             command.params.insert(position, _no_input_option())
@@ -91,12 +107,16 @@ def _expand_cluster_flags(callback: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def _no_input_option() -> TyperOption:
-    def set_variable(_: Any, __: Any, is_set: bool) -> None:
+def _no_input_option() -> Any:
+    """Typer builds an option only from a function's parameter."""
+
+    def set_variable(is_set: bool) -> None:
         if is_set:
             os.environ[io.NO_INPUT] = "1"
 
     help_text = f"Never prompt; fail instead. Same as {io.NO_INPUT}=1."
-    return TyperOption(
-        param_decls=["--no-input"], is_flag=True, help=help_text, expose_value=False, callback=set_variable
-    )
+    option = typer.Option("--no-input", help=help_text, expose_value=False, callback=set_variable)
+
+    def declare(no_input: Annotated[bool, option] = False) -> None: ...
+
+    return leaf("", declare, "").params[0]

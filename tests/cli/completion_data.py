@@ -55,7 +55,7 @@ def _values(parameter: Any) -> Any:
     """Return a list of words, the name of a source in `cli.complete`, "any", or None for a flag."""
     if getattr(parameter, "is_flag", False):
         return None
-    choices = getattr(parameter.type, "choices", None)
+    choices = parameter.type_descriptor.choices
     if choices:
         return [str(getattr(choice, "value", choice)) for choice in choices]
     metavar = parameter.metavar or ""

@@ -149,14 +149,15 @@ def test_help_and_version_load_next_to_nothing(words: list[str]) -> None:
 @pytest.mark.parametrize("words", [["help", "exit-codes"], ["gte"], ["completion", "bash"], ["version", "-o", "json"]])
 def test_small_commands_load_no_client(words: list[str]) -> None:
     # what prints JSON is msgspec
-    allowed = {"typer", "typing", "dataclasses", "inspect", "json", *(["msgspec"] if "json" in words else [])}
+    of_typer = {"typer", "pydantic", "typing", "dataclasses", "inspect", "json", "importlib.metadata"}
+    allowed = of_typer | ({"msgspec"} if "json" in words else set())
     assert loaded_modules(*words) & (SLOW_MODULES - allowed) == set()
 
 
 def test_a_list_loads_only_what_it_shows(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("INFCTL_ENDPOINTS", endpoint)
     modules = loaded_modules("get", "groups")
-    slow = {"pydantic", "yaml", "aiohttp", "httpx", "structlog", "psutil", "textual", "rich", "tomllib", "shlex"}
+    slow = {"yaml", "aiohttp", "httpx", "structlog", "psutil", "textual", "rich", "tomllib", "shlex"}
     assert modules & slow == set()
     assert modules & {"infctl.view.describe", "infctl.view.explain", "infctl.config.context"} == set()
 

@@ -116,7 +116,7 @@ async def test_output(logs: Logs, daemon: Daemon, name: str, words: list[str]) -
         (["node/n1"], "node/n1 has no engine log"),
         (["group/a", "--previous", "--launch", OLD], "--previous cannot be combined with --launch"),
         (["group/a", "--host", "N 1"], "host 'N 1' is not a valid name"),
-        (["group/a", "-n", "10001"], "10001 is not in the range 0<=x<=10000"),
+        (["group/a", "-n", "10001"], "should be less than or equal to 10000"),
     ],
 )
 def test_invalid_arguments_are_usage_errors(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -159,4 +159,4 @@ def test_xid_imports_no_etcd_or_daemon() -> None:
     )
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
     loaded = set(process.stderr.splitlines()[-1].split())
-    assert loaded & {"grpc", "pydantic", "asyncio", "yaml", "infctl.store.records", "infctl_daemon"} == set()
+    assert loaded & {"grpc", "asyncio", "yaml", "infctl.store.records", "infctl_daemon"} == set()

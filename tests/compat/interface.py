@@ -74,6 +74,15 @@ def values_in(*packages, pattern=".*"):
     return values_by_id.values()
 
 
+def describe_type(param):
+    """Return its choices, and its type as the releases' version of Typer names it."""
+    if hasattr(param, "type"):
+        return getattr(param.type, "choices", ()), param.type.name
+    descriptor = param.type_descriptor
+    name = {"bool": "boolean", "Path": "path"}.get(descriptor.item_type.__name__, descriptor.item_type.__name__)
+    return descriptor.choices or (), f"{name} range" if descriptor.is_ranged else name
+
+
 def commands(facts):
     from infctl.cli.entry import run
 
@@ -89,8 +98,8 @@ def commands(facts):
 
     def parameter(path, name, param):
         own_facts = facts[f"{path} {name}"]
-        choices = getattr(param.type, "choices", ())
-        own_facts |= {f"choice {getattr(c, 'value', c)}" for c in choices} or {param.type.name}
+        choices, type_name = describe_type(param)
+        own_facts |= {f"choice {getattr(c, 'value', c)}" for c in choices} or {type_name}
         if param.nargs != 1 or param.multiple:
             own_facts.add("repeatable")
         if param.required:
