@@ -45,7 +45,7 @@ class Engine:
 
     def __init__(self, group: str, tokenizer: Path, fields: dict[str, Any]) -> None:
         self.file = tokenizer.read_bytes()
-        self.tokenizer = Tokenizer.from_str(self.file.decode())
+        self.tokenizer = Tokenizer.from_str(self.file.decode()).compile()
         self.tokenizer.no_truncation()
         self.tokenizer.no_padding()
         self.generated: list[dict[str, Any]] = []
@@ -120,7 +120,7 @@ class Engine:
         self.rendered.append(body := await request.json())
         await self.rendering.wait()
         text = render_chat(body["messages"], body.get("tools"), body.get("add_generation_prompt", True))
-        return web.json_response({"tokens": self.tokenizer.encode_batch_fast([text])[0].ids})
+        return web.json_response({"tokens": self.tokenizer.encode(text).ids})
 
     async def _separate(self, request: web.Request) -> web.Response:
         return web.json_response({"reasoning_text": (await request.json())["text"], "text": ""})
