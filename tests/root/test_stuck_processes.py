@@ -1,12 +1,12 @@
 """A process in state D that survives SIGKILL is reported with its wait channel and is not treated as gone."""
 
 import asyncio
-import signal
 from pathlib import Path
 
 import psutil
 import pytest
 
+from infctl.adapters.pidfd import pidfd_send_signal
 from infctl_daemon.proc import cgroupfs, kill
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 from tests.support.processes import container_cases as cases
@@ -22,7 +22,6 @@ async def test_unkillable_process_is_reported_once(
 ) -> None:
     kills: list[object] = []
     kill_cgroup = cgroupfs.kill
-    send_signal = signal.pidfd_send_signal
     monkeypatch.setattr(cgroupfs, "kill", lambda group: (kills.append(group), kill_cgroup(group))[1])
     driver = await cases.driver(kind, tmp_path)
     container = await driver.start(cases.order(tmp_path, ["/bin/sh", "-c", "sleep 600 & sleep 600 & wait"]))
@@ -35,7 +34,13 @@ async def test_unkillable_process_is_reported_once(
     stuck: WatchedProcess = next(w for w in tree.living if w.ident != tree.main)
     freezer.hold(stuck.ident.pid)
     kills.clear()  # of the driver's proof
-    monkeypatch.setattr(signal, "pidfd_send_signal", lambda fd, number: (kills.append(fd), send_signal(fd, number))[1])
+
+    def send_signal(fd, number):
+        kills.append(fd)
+        pidfd_send_signal(fd, number)
+
+    monkeypatch.setattr("infctl_daemon.proc.tree.pidfd_send_signal", send_signal)
+    monkeypatch.setattr(kill, "pidfd_send_signal", send_signal)
     reports = []
     ending = asyncio.create_task(kill.kill_until_gone(tree, reports.append, every=0.3))
     try:

@@ -86,10 +86,11 @@ async def test_the_daemon_sees_processes_kernel_log_and_cgroups(systemd: RealSys
     probe = "; ".join(
         [
             "import os, json",
+            "from infctl.adapters.pidfd import pidfd_open",
             "access = {}",
             "access['kmsg'] = os.close(os.open('/dev/kmsg', os.O_RDONLY | os.O_NONBLOCK)) is None",
             "access['init'] = os.path.exists('/proc/1/maps') and bool(open('/proc/1/maps').read(10))",
-            "access['pidfd'] = os.close(os.pidfd_open(1)) is None",
+            "access['pidfd'] = os.close(pidfd_open(1)) is None",
             "access['shm'] = os.close(os.open('/dev/shm/x', os.O_CREAT | os.O_WRONLY)) is None",
             "access['cgroup'] = os.access('/sys/fs/cgroup/cgroup.procs', os.W_OK)",
             "access['etc'] = os.access('/etc', os.W_OK)",

@@ -237,8 +237,8 @@ def _waitpid(pid: int, options: int) -> tuple[int, int]:
     return pid, -child.code if child.code < 0 else child.code << 8
 
 
-def _waitid(_kind: int, pidfd: int, _options: int) -> os.waitid_result:
-    child = _pidfds[pidfd]
+def _waitid(_kind: int, pid: int, _options: int) -> os.waitid_result:
+    child = _find(pid)
     cause = os.CLD_KILLED if child.code < 0 else os.CLD_EXITED
     return os.waitid_result((child.pid, 0, signal.SIGCHLD, abs(child.code), cause))
 

@@ -20,7 +20,7 @@ from tests.support.processes.real_systemd import PROJECT
 NAME = "llm.example.com"
 TOKENS = 30
 # Python leaves its SSLSocket open if the peer resets the connection before the handshake, as a stopped host does.
-IGNORE_RESET = pytest.mark.filterwarnings("ignore:Exception ignored in. <ssl.SSLSocket")
+IGNORE_RESET = pytest.mark.filterwarnings("ignore:Exception ignored while finalizing socket <ssl.SSLSocket")
 PIPX_VENV = "home/amy/.local/share/pipx/venvs/infctl"
 
 

@@ -186,9 +186,9 @@ class Tree:
         for name, pid in self.children.items():
             pidfd = pidfd_open(pid)
 
-            def on_readable(name: str = name, pidfd: int = pidfd) -> None:
+            def on_readable(name: str = name, pid: int = pid, pidfd: int = pidfd) -> None:
                 loop.remove_reader(pidfd)
-                status = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)  # stays a zombie: its pid is not reused
+                status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # stays a zombie: its pid is not reused
                 os.close(pidfd)
                 on_exit(name, _exit_code(status))
 

@@ -5,6 +5,7 @@ page lists the live workers. Invariants: a dead worker holds neither a lock nor 
 """
 
 import contextlib
+import ctypes
 import fcntl
 import hashlib
 import os
@@ -18,6 +19,7 @@ from infctl_daemon.gateway.auth.rate_limit import PrincipalUsage
 
 PAGE_BYTES = 4096  # one page of memory
 LOCK_SECONDS = 0.05  # a lock is held for microseconds, unless its worker is stopped
+_MFD_CLOEXEC = 1
 
 
 class _UsagePage(msgspec.Struct):
@@ -34,7 +36,11 @@ class UsageFile:
 
     @classmethod
     def create(cls) -> UsageFile:
-        return cls(os.memfd_create("key-usage"))
+        """Some builds of Python, such as conda-forge's, lack `os.memfd_create`. Raises OSError."""
+        descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"key-usage", _MFD_CLOEXEC)
+        if descriptor < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return cls(descriptor)
 
     def set_live(self, pids: list[int]) -> None:
         with self.lock():
