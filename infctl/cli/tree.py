@@ -69,7 +69,7 @@ class _Command(TyperCommand):
         pieces = ["[OPTIONS]"]
         for argument in self.params:
             if argument.param_type_name == "argument":
-                name = argument.metavar or argument.display_name_raw
+                name = argument.metavar or str(argument.name)
                 optional = name if name.startswith("[") else f"[{name}]"
                 pieces.append(f"{{{name}}}" if argument.required else optional)
         return pieces
