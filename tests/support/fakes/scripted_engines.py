@@ -45,9 +45,10 @@ class Engine:
 
     def __init__(self, group: str, tokenizer: Path, fields: dict[str, Any]) -> None:
         self.file = tokenizer.read_bytes()
-        self.tokenizer = Tokenizer.from_str(self.file.decode()).compile()
-        self.tokenizer.no_truncation()
-        self.tokenizer.no_padding()
+        uncompiled = Tokenizer.from_str(self.file.decode())
+        uncompiled.truncation = None
+        uncompiled.padding = None
+        self.tokenizer = uncompiled.compile()
         self.generated: list[dict[str, Any]] = []
         self.rendered: list[dict[str, Any]] = []
         self.flowing = asyncio.Event()
