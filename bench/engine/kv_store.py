@@ -40,7 +40,7 @@ ARMS = ("without", "with")
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     model = await asyncio.to_thread(snapshot_download, REAL_MODEL, allow_patterns=["*.json", "model.safetensors"])
     notes = " ".join(f"Shelf {number} holds {number * 7 % 31} jars of plum jam." for number in range(PROMPT))
-    prompt = Tokenizer.from_file(f"{model}/tokenizer.json").compile().encode(notes).ids[:PROMPT]
+    prompt = Tokenizer.from_file(f"{model}/tokenizer.json").encode(notes).ids[:PROMPT]
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="infctl-bench-")))
         clusters = {}

@@ -69,7 +69,7 @@ async def _rates(without: httpx.AsyncClient, loaded: httpx.AsyncClient, rounds: 
 
 async def _restore_ms(http: httpx.AsyncClient) -> float:
     text = json.dumps([{"id": number, "name": f"the worker {number}"} for number in range(CARRIED)])
-    ids = [20, *Tokenizer.from_file(str(SGLANG_MODEL / "tokenizer.json")).compile().encode(text).ids[:CARRIED]]
+    ids = [20, *Tokenizer.from_file(str(SGLANG_MODEL / "tokenizer.json")).encode(text).ids[:CARRIED]]
     sampling = {"max_new_tokens": 1, "json_schema": json.dumps({"type": "array", "items": ITEM})}
     new, _ = await _timed(http, ids, **sampling)
     replay, response = await _timed(http, ids, **sampling, custom_params={"infctl_k": CARRIED})

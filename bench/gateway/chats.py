@@ -27,7 +27,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import aiohttp
-from tokenizers import CompiledTokenizer, Tokenizer
+from tokenizers import Tokenizer
 
 from bench.gateway import frame_load, request_cost
 from bench.gateway.overhead import CPU_BUDGET, TTFT_BUDGET_MS
@@ -161,7 +161,7 @@ async def _measure(folder: Path, contestant: Contestant, workload: str, seed: in
         return await _measure_frames(contestant, ca) if contestant.pids else {}
     conversations = [QUESTION] * (1 + REQUESTS[workload])
     if workload == "agent":
-        tokenizer = Tokenizer.from_file(str(folder / "model" / "tokenizer.json")).compile()
+        tokenizer = Tokenizer.from_file(str(folder / "model" / "tokenizer.json"))
         conversations = list_agent_steps(tokenizer, len(conversations), seed)
     bodies = [json.dumps(CHAT | {"messages": messages, "max_tokens": 1}).encode() for messages in conversations]
     return await _measure_requests(contestant, ca, bodies)
@@ -203,7 +203,7 @@ async def _measure_requests(contestant: Contestant, ca: str, bodies: list[bytes]
     return {"cpu_ms": 1000 * spent / len(waits), "ttft_ms": 1000 * statistics.median(waits)}
 
 
-def list_agent_steps(tokenizer: CompiledTokenizer, count: int, seed: int) -> list[list[dict[str, Any]]]:
+def list_agent_steps(tokenizer: Tokenizer, count: int, seed: int) -> list[list[dict[str, Any]]]:
     """Return the messages of a conversation's last `count` requests. Each adds a tool call and its result."""
     rng = random.Random(seed)
     pieces = (tokenizer.decode([token]) for token in range(tokenizer.get_vocab_size()))

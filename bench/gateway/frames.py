@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
-from tokenizers import CompiledTokenizer, Tokenizer
+from tokenizers import Tokenizer
 
 from bench.harness.report import make_report
 from infctl.domain.ids import Epoch, engine_rid, stream_id
@@ -83,7 +83,7 @@ class _Socket:
     def writelines(self, data: Any) -> None: ...
 
 
-async def _chunks(tokenizer: CompiledTokenizer, feature: str, count: int) -> list[bytes]:
+async def _chunks(tokenizer: Tokenizer, feature: str, count: int) -> list[bytes]:
     """Return the plugin's frames for an output of `count` tokens."""
 
     async def outputs() -> Any:
@@ -105,7 +105,7 @@ async def _chunks(tokenizer: CompiledTokenizer, feature: str, count: int) -> lis
     return chunks
 
 
-def _start(gateway: Gateway, tokenizer: CompiledTokenizer, case: str, chunks: list[bytes], null_fd: int) -> Attempt:
+def _start(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes], null_fd: int) -> Attempt:
     """Return an attempt that has received `chunks`."""
     api, _, feature = case.partition("_")
     prompt = list(range(300, 332))
@@ -150,7 +150,7 @@ def _microseconds(attempt: Attempt, chunks: list[bytes]) -> float:
     return seconds / FRAMES_PER_ROUND * 1e6
 
 
-async def _measure(gateway: Gateway, tokenizer: CompiledTokenizer, positions: tuple[int, int]) -> dict[str, Any]:
+async def _measure(gateway: Gateway, tokenizer: Tokenizer, positions: tuple[int, int]) -> dict[str, Any]:
     """One stream for each case and position; they all take turns."""
     half = ROUNDS * FRAMES_PER_ROUND // 2
     chunks = {case: await _chunks(tokenizer, case.partition("_")[2], positions[-1] + half) for case in CASES}
@@ -178,7 +178,7 @@ async def _measure(gateway: Gateway, tokenizer: CompiledTokenizer, positions: tu
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         write_model(Path(folder))
-        tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json").compile()
+        tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json")
     async with in_process() as gateway:
         results = await _measure(gateway, tokenizer, (300, 600) if quick else POSITIONS)
     ratios = {}

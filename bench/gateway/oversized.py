@@ -58,7 +58,7 @@ def _write_model(folder: Path, context: int, tokenizer: str) -> None:
     if tokenizer:
         shutil.copyfile(tokenizer, folder / "tokenizer.json")
         config = json.loads((folder / "config.json").read_text())
-        config["vocab_size"] = Tokenizer.from_file(tokenizer).compile().get_vocab_size()
+        config["vocab_size"] = Tokenizer.from_file(tokenizer).get_vocab_size()
         (folder / "config.json").write_text(json.dumps(config))
 
 

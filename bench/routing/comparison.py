@@ -38,7 +38,7 @@ from typing import Any
 import aiohttp
 import msgspec
 import psutil
-from tokenizers import CompiledTokenizer, Tokenizer
+from tokenizers import Tokenizer
 
 from bench.harness import peers, verdict
 from bench.harness.report import make_report, quantile
@@ -272,7 +272,7 @@ async def _measure(name: str, workload: Workload) -> list[Outcome]:
 
 def _make_prompts(workload: Workload, model: Path) -> list[Prompt]:
     """Return each request's prompt. Long ones are ids, or the run would measure the tokenizer."""
-    tokenizer = Tokenizer.from_file(str(model / "tokenizer.json")).compile()
+    tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
     words = _words(tokenizer)
     texts = [text(request, words) for request in workload.requests]
     if not workload.shared_tokens:
@@ -281,7 +281,7 @@ def _make_prompts(workload: Workload, model: Path) -> list[Prompt]:
     return [{"input_ids": msgspec.Raw(msgspec.json.encode(prefix + tokenizer.encode(own).ids))} for own in texts]
 
 
-def _words(tokenizer: CompiledTokenizer) -> list[str]:
+def _words(tokenizer: Tokenizer) -> list[str]:
     """Return the words that are one token each."""
     words = (tokenizer.decode([token]) for token in range(tokenizer.get_vocab_size()))
     return [word for word in words if word[:1] == " " and word[1:].isalpha() and len(tokenizer.encode(word).ids) == 1]

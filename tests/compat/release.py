@@ -27,7 +27,7 @@ BOOT = "00000000-0000-0000-0000-000000000000"
 TOKEN = "admin-token-of-the-compatibility-tests"
 JOURNALLED = {"x-infctl-resume": "on", "x-infctl-journal": "sync", "idempotency-key": "interrupted"}
 REQUEST = body(tokens=300)  # three seconds on the simulator
-RELEASED_LIBRARIES = ("tokenizers==0.23.3", "typer==0.28.0")  # no release runs with today's versions of these
+RELEASED_TYPER = "typer==0.28.0"  # no release runs with today's
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Release:
         return json.loads((self.fixtures / name).read_text())
 
     def export(self, folder):
-        """Unpack the release and its libraries into `folder`. Return False if there is no git history that has it."""
+        """Unpack the release and its Typer into `folder`. Return False if there is no git history that has it."""
         try:
             argv = ["git", "archive", self.commit, "infctl", "daemon", "docs"]
             archive = subprocess.run(argv, cwd=TODAY, capture_output=True, timeout=60, check=True).stdout
@@ -58,7 +58,7 @@ class Release:
                 (folder / member.name).write_bytes(tar.extractfile(member).read())
         uv = Path(sys.executable).with_name("uv")
         install = [uv, "pip", "install", "--quiet", "--no-deps", "--python", sys.executable, "--target", folder]
-        subprocess.run([*install, *RELEASED_LIBRARIES], timeout=180, check=True)
+        subprocess.run([*install, RELEASED_TYPER], timeout=180, check=True)
         return True
 
 

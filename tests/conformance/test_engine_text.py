@@ -3,17 +3,17 @@
 from pathlib import Path
 
 import pytest
-from tokenizers import CompiledTokenizer, Tokenizer
+from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from tests.conformance.engines import Engine
 from tests.conformance.streams import PROMPT, body, stream
 
 
-async def tokenizer_of(engine: Engine) -> CompiledTokenizer:
+async def tokenizer_of(engine: Engine) -> Tokenizer:
     async with engine.client() as client:
         path = (await client.get("/model_info")).json()["tokenizer_path"]
-    return Tokenizer.from_file(str(Path(path) / "tokenizer.json")).compile()
+    return Tokenizer.from_file(str(Path(path) / "tokenizer.json"))
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ SECTIONS = {
 @real_engine
 async def test_a_model_with_random_weights_writes_a_valid_call(engine):
     """It would never write a trigger, so the tag is made to start with a call, and the end token is favoured."""
-    vocabulary = Tokenizer.from_file(str(SGLANG_MODEL / "tokenizer.json")).compile().get_vocab()
+    vocabulary = Tokenizer.from_file(str(SGLANG_MODEL / "tokenizer.json")).get_vocab()
     bias = {vocabulary[unwanted]: -50 for unwanted in "ZĊĉč0123456789"} | {vocabulary["Ġ"]: -30, END: 100}
     slots = asyncio.Semaphore(MAX_RUNNING)
 

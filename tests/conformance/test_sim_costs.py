@@ -4,14 +4,11 @@ import time
 from pathlib import Path
 
 import httpx
+from tokenizers import Tokenizer
 
 from infctl_daemon.engine.sim.model import write_model
 from tests.conformance.sims import BODY, GREEDY, Start
 from tests.support.clients.frames import parse_frames
-from tests.support.engines.tokenizer_file import (
-    read_tokenizer,
-    write_tokenizer,
-)
 
 
 def test_memory_that_is_full_retracts_and_nothing_is_lost(start_sim: Start):
@@ -63,7 +60,8 @@ async def test_several_tokens_a_turn_are_frames_of_their_own(start_sim: Start):
 
 def test_truncation_in_the_tokenizer_file_does_not_shorten_a_prompt(start_sim: Start, tmp_path: Path):
     write_model(tmp_path)
-    truncation = {"direction": "Right", "max_length": 4, "strategy": "LongestFirst", "stride": 0}
-    write_tokenizer(tmp_path, read_tokenizer(tmp_path) | {"truncation": truncation})
+    tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
+    tokenizer.enable_truncation(4)
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
     sim = start_sim("--model-path", str(tmp_path))
     assert httpx.post(sim.url + "/tokenize", json={"prompt": " the" * 10}, timeout=20).json()["count"] == 10

@@ -5,13 +5,10 @@ import json
 
 import httpx
 import pytest
+from tokenizers import Tokenizer, normalizers
 
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clusters.serve import Home, serving
-from tests.support.engines.tokenizer_file import (
-    read_tokenizer,
-    write_tokenizer,
-)
 from tests.support.fakes.hub import hub_serving
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
@@ -22,7 +19,10 @@ PREFERRED = {"max_new_tokens": 3, "logit_bias": {"300": 1000}}
 
 def write_lowercase_tokenizer(folder):
     write_model(folder / "model")
-    write_tokenizer(folder / "lower", read_tokenizer(folder / "model") | {"normalizer": {"type": "Lowercase"}})
+    tokenizer = Tokenizer.from_file(str(folder / "model/tokenizer.json"))
+    tokenizer.normalizer = normalizers.Lowercase()
+    (folder / "lower").mkdir()
+    tokenizer.save(str(folder / "lower/tokenizer.json"))
     return folder / "lower"
 
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from sglang.srt.entrypoints.openai.protocol import Tool
 from sglang.srt.function_call.function_call_parser import FunctionCallParser
-from tokenizers import Tokenizer
 
 from tests.parity.call_syntax import Call
 from tests.parity.cases import TOOLS
@@ -22,8 +21,7 @@ from tests.parity.model import Model
 
 def microseconds_per_token(model: Model, length: int) -> float:
     output = model.family.calls.write((Call("shell", {"command": " half" * length, "seconds": 30}),))
-    tokenizer = Tokenizer.from_file(str(model.folder / "tokenizer.json")).compile()
-    pieces = [output[start:end] for start, end in tokenizer.encode(output).offsets]
+    pieces = [output[start:end] for start, end in model.tokenizer.encode(output).offsets]
     parser = FunctionCallParser([Tool(**tool) for tool in TOOLS], model.family.tool_parser)
     started = time.process_time()
     for piece in pieces:

@@ -28,9 +28,10 @@ TOKENIZER_DEADLINE = 60.0  # seconds: its file may be on a slow network disk
 _TOKENIZE = """
 import json, sys
 from tokenizers import Tokenizer
-tokenizer = Tokenizer.from_file(sys.argv[1]).compile()
-text = sys.stdin.buffer.read().decode()
-ids = tokenizer.encode(text, add_special_tokens=False, truncation=None, padding=None).ids
+tokenizer = Tokenizer.from_file(sys.argv[1])
+tokenizer.no_truncation()
+tokenizer.no_padding()
+ids = tokenizer.encode(sys.stdin.buffer.read().decode(), add_special_tokens=False).ids
 print(json.dumps([ids, tokenizer.get_vocab_size()]))
 """
 

@@ -101,7 +101,7 @@ def payer(client, database):
 
 
 def token_count(cluster, text):
-    return len(Tokenizer.from_file(str(cluster.folder / "model" / "tokenizer.json")).compile().encode(text).ids)
+    return len(Tokenizer.from_file(str(cluster.folder / "model" / "tokenizer.json")).encode(text).ids)
 
 
 def kill_gateway(cluster):

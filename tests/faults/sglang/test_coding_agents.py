@@ -12,17 +12,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from tokenizers import Tokenizer
 
 from tests.support.clients import codex
 from tests.support.clusters.serve import Home, serving
 from tests.support.engines.real_engine import SGLANG_MODEL, fast_python, need_sglang
 from tests.support.engines.sglang_site.scripted_turns import KILL, SCRIPT, TURN
-from tests.support.engines.tokenizer_file import (
-    add_tokens,
-    list_ids,
-    read_tokenizer,
-    write_tokenizer,
-)
 from tests.support.network import netns
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1500)]
@@ -43,11 +38,11 @@ TEMPLATE = (
 def write_model(folder):
     """Copy the tiny model, with a longer context, Qwen's markers as tokens and a template that shows tools."""
     shutil.copytree(SGLANG_MODEL, folder, ignore=shutil.ignore_patterns("*.safetensors"))
-    tokenizer = read_tokenizer(folder)
-    add_tokens(tokenizer, ["<think>", "</think>", "<tool_call>", "</tool_call>"], special=False)
-    write_tokenizer(folder, tokenizer)
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    tokenizer.add_tokens(["<think>", "</think>", "<tool_call>", "</tool_call>"])
+    tokenizer.save(str(folder / "tokenizer.json"))
     changes = {
-        "config.json": {"max_position_embeddings": CONTEXT, "vocab_size": len(list_ids(tokenizer))},
+        "config.json": {"max_position_embeddings": CONTEXT, "vocab_size": tokenizer.get_vocab_size()},
         "tokenizer_config.json": {"model_max_length": CONTEXT, "chat_template": TEMPLATE},
     }
     for name, fields in changes.items():

@@ -73,7 +73,7 @@ def test_tekken_is_converted_once(model):
         next(SGLANG_PYTHON.parents[1].glob("lib/*/site-packages/mistral_common/data/tekken_*.json")),
         model / "tekken.json",
     )
-    tokenizer = Tokenizer.from_file(path := convert(model)).compile()
+    tokenizer = Tokenizer.from_file(path := convert(model))
     ids = tokenizer.encode("Hello world").ids
     assert (ids[0], len(ids), tokenizer.decode(ids)) == (tokenizer.token_to_id("<s>"), 3, "Hello world")
     assert convert(model, python=Path("/no/such/python")) == path
@@ -89,6 +89,6 @@ def test_tiktoken_is_converted_unless_the_engine_tokenises_differently(model):
     (model / "tokenizer_config.json").write_text(json.dumps(config))
     with pytest.raises(StartFailed, match=r"differs from the engine's on .Hello, world"):
         convert(model, LOWER="1")
-    tokenizer = Tokenizer.from_file(convert(model)).compile()
+    tokenizer = Tokenizer.from_file(convert(model))
     assert tokenizer.encode("hello<|call|>[EOS]").ids == [259, 261, 260]
     assert tokenizer.decode([259, 261, 260]) == "hello<|call|>"

@@ -17,8 +17,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import tokenizers
-
 from tests.simulation.system import clocks, files, kernel, loop, network, ordering, processes, seams, threads
 from tests.support.processes.preload import import_everything
 
@@ -78,7 +76,7 @@ def _install(seed: int, folder: Path) -> None:
     gc.set_threshold(100_000, 20, 20)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
-    tokenizers.set_max_threads(1)
+    os.environ["TOKENIZERS_PARALLELISM"] = "false"
     first = kernel.boot(seed, dict(os.environb))
     files.install(folder)
     for assign in prepare():

@@ -25,11 +25,6 @@ from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile
 from tests.support.clients.stream_client import PATIENCE, choose_poll_delay
 from tests.support.clusters.lenient_timers import is_simulated, unless_simulated
 from tests.support.engines.engine_env import ENGINE_ENV
-from tests.support.engines.tokenizer_file import (
-    ALPHABET,
-    build_byte_level,
-    write_tokenizer,
-)
 from tests.support.processes.containers import remove_cgroups
 from tests.support.processes.leftovers import Footprint, footprint, nothing_left, sweep
 from tests.support.store.etcd import BINARIES, LiveEtcd, live_etcd, store_on
@@ -66,8 +61,14 @@ async def killed(pid: int) -> None:
 
 def model(folder: Path) -> Path:
     """A model folder that the simulated engine and the canary can use: small, and the same each time."""
-    write_tokenizer(folder, build_byte_level())
-    config = {"vocab_size": len(ALPHABET), "max_position_embeddings": 4096, "eos_token_id": 0}
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    folder.mkdir(parents=True, exist_ok=True)
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE(vocab={c: i for i, c in enumerate(alphabet)}, merges=[]))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.save(str(folder / "tokenizer.json"))
+    config = {"vocab_size": len(alphabet), "max_position_embeddings": 4096, "eos_token_id": 0}
     (folder / "config.json").write_text(json.dumps(config))
     (folder / "model.safetensors").write_bytes(b"weights of the simulated engine")
     return folder

@@ -2,8 +2,10 @@
 
 import json
 
-from tests.support.engines.tiny_model import CONTEXT
-from tests.support.engines.tiny_vision_model import WIDTH, chat_template, copy_tokenizer, write_weights
+from tokenizers import Tokenizer
+
+from tests.support.engines.tiny_model import CONTEXT, write_tokenizer
+from tests.support.engines.tiny_vision_model import WIDTH, chat_template, write_weights
 
 TOKENS = ["<|audio_bos|>", "<|AUDIO|>", "<|audio_eos|>"]
 MEL_BINS = 80
@@ -11,24 +13,28 @@ MEL_BINS = 80
 
 def write_audio_model(out):
     """Write the model, and return the ids of its media tokens."""
-    token_ids = copy_tokenizer(out, TOKENS)
+    out.mkdir(parents=True)
+    write_tokenizer(out)
+    tokenizer = Tokenizer.from_file(str(out / "tokenizer.json"))
+    tokenizer.add_special_tokens(TOKENS)
+    tokenizer.save(str(out / "tokenizer.json"))
     language = {
         "model_type": "qwen2",
         "hidden_size": WIDTH,
         "intermediate_size": WIDTH,
-        "vocab_size": len(token_ids),
+        "vocab_size": tokenizer.get_vocab_size(),
         "num_hidden_layers": 1,
         "num_attention_heads": 4,
         "num_key_value_heads": 4,
         "max_position_embeddings": CONTEXT,
-        "eos_token_id": token_ids["<|end|>"],
+        "eos_token_id": tokenizer.token_to_id("<|end|>"),
     }
     files = {
         "config.json": {
             "architectures": ["Qwen2AudioForConditionalGeneration"],
             "model_type": "qwen2_audio",
             "dtype": "float32",
-            "audio_token_index": token_ids["<|AUDIO|>"],
+            "audio_token_index": tokenizer.token_to_id("<|AUDIO|>"),
             "text_config": language,
             "audio_config": {"d_model": WIDTH, "encoder_layers": 0, "num_mel_bins": MEL_BINS},
         },
@@ -46,7 +52,7 @@ def write_audio_model(out):
         (out / name).write_text(json.dumps(content))
     (out / "chat_template.jinja").write_text(files["tokenizer_config.json"]["chat_template"])
     write_weights(out / "model.safetensors", _shapes(language["vocab_size"]))
-    return [token_ids[token] for token in TOKENS]
+    return list(map(tokenizer.token_to_id, TOKENS))
 
 
 def _shapes(vocab):

@@ -3,17 +3,11 @@
 import json
 import math
 import random
-import shutil
 from array import array
 
-from tests.support.engines.real_engine import SGLANG_MODEL
-from tests.support.engines.tiny_model import CONTEXT
-from tests.support.engines.tokenizer_file import (
-    add_tokens,
-    list_ids,
-    read_tokenizer,
-    write_tokenizer,
-)
+from tokenizers import Tokenizer
+
+from tests.support.engines.tiny_model import CONTEXT, write_tokenizer
 
 WIDTH = 64
 INNER = 128
@@ -35,30 +29,25 @@ def chat_template(**placeholders):
     )
 
 
-def copy_tokenizer(out, special_tokens):
-    """Copy the tiny model's tokenizer with more special tokens, and return the id of each token."""
-    content = read_tokenizer(SGLANG_MODEL)
-    add_tokens(content, special_tokens, special=True)
-    write_tokenizer(out, content)
-    shutil.copy(SGLANG_MODEL / "tokenizer_config.json", out)
-    return list_ids(content)
-
-
 def write_vision_model(out):
     """Write the model, and return the ids of its media tokens by their keys in config.json."""
-    token_ids = copy_tokenizer(out, MEDIA.values())
-    ids = {key: token_ids[name] for key, name in MEDIA.items()}
+    out.mkdir(parents=True)
+    write_tokenizer(out)
+    tokenizer = Tokenizer.from_file(str(out / "tokenizer.json"))
+    tokenizer.add_special_tokens(list(MEDIA.values()))
+    tokenizer.save(str(out / "tokenizer.json"))
+    ids = {key: tokenizer.token_to_id(name) for key, name in MEDIA.items()}
     sizes = {"hidden_size": WIDTH, "intermediate_size": INNER}
     language = {
         **sizes,
-        "vocab_size": len(token_ids),
+        "vocab_size": tokenizer.get_vocab_size(),
         "num_hidden_layers": 2,
         "num_attention_heads": 4,
         "num_key_value_heads": 2,
         "max_position_embeddings": CONTEXT,
         "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0, "mrope_section": [2, 3, 3]},
-        "bos_token_id": token_ids["<|bos|>"],
-        "eos_token_id": token_ids["<|end|>"],
+        "bos_token_id": tokenizer.token_to_id("<|bos|>"),
+        "eos_token_id": tokenizer.token_to_id("<|end|>"),
     }
     files = {
         "config.json": {

@@ -45,10 +45,9 @@ class Engine:
 
     def __init__(self, group: str, tokenizer: Path, fields: dict[str, Any]) -> None:
         self.file = tokenizer.read_bytes()
-        uncompiled = Tokenizer.from_str(self.file.decode())
-        uncompiled.truncation = None
-        uncompiled.padding = None
-        self.tokenizer = uncompiled.compile()
+        self.tokenizer = Tokenizer.from_str(self.file.decode())
+        self.tokenizer.no_truncation()
+        self.tokenizer.no_padding()
         self.generated: list[dict[str, Any]] = []
         self.rendered: list[dict[str, Any]] = []
         self.flowing = asyncio.Event()
@@ -121,7 +120,7 @@ class Engine:
         self.rendered.append(body := await request.json())
         await self.rendering.wait()
         text = render_chat(body["messages"], body.get("tools"), body.get("add_generation_prompt", True))
-        return web.json_response({"tokens": self.tokenizer.encode(text).ids})
+        return web.json_response({"tokens": self.tokenizer.encode_batch_fast([text])[0].ids})
 
     async def _separate(self, request: web.Request) -> web.Response:
         return web.json_response({"reasoning_text": (await request.json())["text"], "text": ""})

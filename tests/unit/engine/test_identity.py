@@ -9,16 +9,13 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 
 import pytest
+from tokenizers import Tokenizer
 
 from infctl.domain.errors import StartFailed
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.identity import identify
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.engines.tokenizer_file import (
-    read_tokenizer,
-    write_tokenizer,
-)
 
 
 @pytest.fixture
@@ -126,9 +123,10 @@ def test_the_canarys_prompt_is_neither_truncated_nor_padded(tmp_path: Path) -> N
     file = str(tmp_path / "tokenizer.json")
     text = "the lease holds the worker"
     whole = identity.encode(file, text)
-    truncation = {"direction": "Right", "max_length": 2, "strategy": "LongestFirst", "stride": 0}
-    padding = {"strategy": {"Fixed": 64}, "direction": "Right", "pad_id": 0, "pad_type_id": 0, "pad_token": "<|pad|>"}
-    write_tokenizer(tmp_path, read_tokenizer(tmp_path) | {"truncation": truncation, "padding": padding})
+    tokenizer = Tokenizer.from_file(file)
+    tokenizer.enable_truncation(2)
+    tokenizer.enable_padding(length=64)
+    tokenizer.save(file)
     assert identity.encode(file, text) == whole and 2 < len(whole) < 64
 
 
@@ -186,7 +184,7 @@ def test_numeric_sampling_defaults_are_read(model: Path) -> None:
 def test_a_tokenizer_that_cannot_be_used_is_named_with_the_reason(tmp_path: Path) -> None:
     bad = tmp_path / "tokenizer.json"
     bad.write_text("{}")
-    with pytest.raises(StartFailed, match=re.escape(f"{bad} cannot be used: ValueError: ")):
+    with pytest.raises(StartFailed, match=re.escape(f"{bad} cannot be used: Exception: ")):
         identity.encode(str(bad), "text")
-    with pytest.raises(StartFailed, match="cannot be used: ValueError: No such file"):
+    with pytest.raises(StartFailed, match="cannot be used: Exception: No such file"):
         identity.encode(str(tmp_path / "none.json"), "text")

@@ -34,7 +34,7 @@ FRAMES = 500
 def tokenizer(tmp_path_factory):
     folder = tmp_path_factory.mktemp("model")
     write_model(folder)
-    return Tokenizer.from_file(str(folder / "tokenizer.json")).compile()
+    return Tokenizer.from_file(str(folder / "tokenizer.json"))
 
 
 class Cost:

@@ -63,10 +63,9 @@ class Main:
     async def _serve(self) -> None:
         options = self.options
         vocab = Vocabulary(Path(options.model_path))
-        uncompiled = Tokenizer.from_file(Path(options.tokenizer_path) / "tokenizer.json")
-        uncompiled.truncation = None  # SGLang ignores both settings of tokenizer.json
-        uncompiled.padding = None
-        tokenizer = uncompiled.compile()
+        tokenizer = Tokenizer.from_file(str(Path(options.tokenizer_path) / "tokenizer.json"))
+        tokenizer.no_truncation()  # SGLang ignores both settings of tokenizer.json
+        tokenizer.no_padding()
         loop = asyncio.get_running_loop()
         self._spawn(loop.create_task(self._relay()))
         await self.engine.ready.wait()

@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Sequence
 from typing import Any, ClassVar, cast
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.protocols.meta_info import finish_reason, meta_info, weight_versions
 from infctl_daemon.gateway.protocols.sse import (
@@ -35,7 +35,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
     shows_abort = True
 
     def __init__(
-        self, batch: RequestBatch, created: int, tokenizer: CompiledTokenizer, stream: str, revision: str = ""
+        self, batch: RequestBatch, created: int, tokenizer: Tokenizer, stream: str, revision: str = ""
     ) -> None:
         self._chunk = self.make_chunk(batch.rids[0] if batch.rids else "", stream, created, batch.response_model)
         self._id = self._chunk["id"]

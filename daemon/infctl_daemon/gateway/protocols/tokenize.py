@@ -87,7 +87,7 @@ async def detokenize(parsed: DetokenizeBody, served: ServedVariant) -> dict[str,
             for token in (min(ids), max(ids)):
                 if not 0 <= token < vocab_size:
                     raise invalid(f"token id {token} is outside the vocabulary of {vocab_size}", "tokens")
-        return [served.tokenizer.decode(ids, parsed.skip_special_tokens is not False) for ids in lists]
+        return list(served.tokenizer.decode_batch(lists, skip_special_tokens=parsed.skip_special_tokens is not False))
 
     texts = await asyncio.to_thread(run)
     return {"text": texts if is_batch else texts[0]}

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from msgspec import Struct
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl.domain.model import Contract, Endpoint, Variant
 from infctl.store.records.cluster import EndpointRecord
@@ -28,7 +28,7 @@ class ServedVariant:
     """One variant of a model. `record` has the longest context among `endpoints`, `shortest` the shortest."""
 
     record: EndpointRecord
-    tokenizer: CompiledTokenizer
+    tokenizer: Tokenizer
     endpoints: Sequence[Endpoint] = ()
     shortest: int = 0
     later_system: bool | None = None  # whether its chat template shows later system messages, once that is known

@@ -1,8 +1,8 @@
 """Turns the text of prompts into token ids without pausing other streams.
 
-Long text is encoded in a thread, where the library releases the GIL. There are few threads, because an encoding takes
-far more memory than its text. The engine's `affixes`, if known, replace the special tokens that tokenizer.json
-would add.
+Long text is encoded in a thread, by the batch call, which releases the GIL (`encode` holds it). There are few threads,
+because an encoding takes far more memory than its text. The engine's `affixes`, if known, replace the special tokens
+that tokenizer.json would add.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl.store.records.cluster import PromptAffixes
 from infctl_daemon.gateway.errors import invalid
@@ -23,7 +23,7 @@ _threads = ThreadPoolExecutor(4, "encode")
 
 
 async def encode(
-    tokenizer: CompiledTokenizer,
+    tokenizer: Tokenizer,
     texts: Sequence[str],
     context_length: int,
     new: int = 0,
@@ -39,8 +39,12 @@ async def encode(
             await asyncio.sleep(0)
     id_lists: list[list[int]] = []
     for text in texts:
-        run = partial(tokenizer.encode, text, add_special_tokens=affixes is None)
-        encoding = await asyncio.get_running_loop().run_in_executor(_threads, run) if in_thread else run()
+        if in_thread:
+            loop = asyncio.get_running_loop()
+            encode_batch = partial(tokenizer.encode_batch_fast, add_special_tokens=affixes is None)
+            (encoding,) = await loop.run_in_executor(_threads, encode_batch, [text])
+        else:
+            encoding = tokenizer.encode(text, add_special_tokens=affixes is None)
         ids = _with_affixes(encoding.ids, affixes)
         await yield_after(len(ids))  # freeing the encoding takes as long
         check_length(len(ids), context_length)
@@ -49,14 +53,14 @@ async def encode(
 
 
 async def encode_within(
-    tokenizer: CompiledTokenizer, texts: list[str], limit: int, *, affixes: PromptAffixes | None
+    tokenizer: Tokenizer, texts: list[str], limit: int, *, affixes: PromptAffixes | None
 ) -> list[list[int]]:
     """Return the ids of each text. Raises ClientError if together they clearly exceed `limit` tokens."""
     if len(texts) > MAX_TEXTS or await exceeds(tokenizer, " ".join(texts), limit):
         raise invalid(f"prompt may have at most {limit} tokens in {MAX_TEXTS} texts", "prompt", code="field_too_large")
 
     def run() -> list[list[int]]:
-        encodings = tokenizer.encode_batch(texts, add_special_tokens=affixes is None)
+        encodings = tokenizer.encode_batch_fast(texts, add_special_tokens=affixes is None)
         return [_with_affixes(encoding.ids, affixes) for encoding in encodings]
 
     return await asyncio.get_running_loop().run_in_executor(_threads, run)

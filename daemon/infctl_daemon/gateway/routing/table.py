@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import structlog
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl.domain.engine.embedding import group_role, task_of
 from infctl.domain.model import Endpoint, EndpointState, Role
@@ -223,7 +223,7 @@ class RoutingTable:
         record = self._launches.get(launch)
         return (record.url, self.api_key(launch)) if record else None
 
-    def tokenizer(self, digest: str) -> CompiledTokenizer | None:
+    def tokenizer(self, digest: str) -> Tokenizer | None:
         return self._tokenizers.get(digest)
 
     def fault_of(self, launch: str) -> FaultNotice | None:

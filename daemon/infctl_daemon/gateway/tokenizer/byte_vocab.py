@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
+from tokenizers.decoders import ByteLevel
 
 _UNPRINTABLE: Final = (*range(0x21), *range(0x7F, 0xA1), 0xAD)
 _BYTE_OF: Final = {
@@ -24,12 +25,12 @@ MAX_CHARACTER_IDS: Final = 4  # maximum ids per character
 class TokenBytes(dict[int, bytes]):
     """The bytes of each token; empty for skipped and unknown tokens."""
 
-    def __init__(self, tokenizer: CompiledTokenizer, skip_special_tokens: bool) -> None:
+    def __init__(self, tokenizer: Tokenizer, skip_special_tokens: bool) -> None:
         self._tokenizer = tokenizer
         self._skip = skip_special_tokens
 
     def __missing__(self, token: int) -> bytes:
-        text = self._tokenizer.decode([token], skip_special_tokens=self._skip)
+        text = str(self._tokenizer.decode([token], skip_special_tokens=self._skip))
         raw = text.encode()
         if "\ufffd" in text:
             spelling = self._tokenizer.id_to_token(token) or ""
@@ -54,12 +55,12 @@ class TokenTexts(dict[int, str | None]):
 
 
 @lru_cache(maxsize=8)
-def bytes_of(tokenizer: CompiledTokenizer) -> TokenBytes:
+def bytes_of(tokenizer: Tokenizer) -> TokenBytes:
     """Return the bytes of every token, including special ones."""
     return TokenBytes(tokenizer, skip_special_tokens=False)
 
 
-def last_ids(tokenizer: CompiledTokenizer, ids: Sequence[int], count: int) -> list[int]:
+def last_ids(tokenizer: Tokenizer, ids: Sequence[int], count: int) -> list[int]:
     """Return the last `count` ids, and up to three more so that they begin with a whole character.
 
     A byte-fallback decoder replaces a whole run of byte tokens with U+FFFD if any part of the run is invalid.
@@ -72,7 +73,7 @@ def last_ids(tokenizer: CompiledTokenizer, ids: Sequence[int], count: int) -> li
     return list(ids[start:])
 
 
-def partial_character(tokenizer: CompiledTokenizer, ids: Sequence[int]) -> int:
+def partial_character(tokenizer: Tokenizer, ids: Sequence[int]) -> int:
     """Return how many byte-fallback tokens at the end of `ids` are the start of an incomplete character."""
     last = last_ids(tokenizer, ids, 1)
     if not last or not all(_FALLBACK.fullmatch(tokenizer.id_to_token(token) or "") for token in last):
@@ -83,13 +84,6 @@ def partial_character(tokenizer: CompiledTokenizer, ids: Sequence[int]) -> int:
 
 
 @lru_cache(maxsize=8)
-def pieces_of(tokenizer: CompiledTokenizer, skip_special_tokens: bool) -> TokenTexts | None:
+def pieces_of(tokenizer: Tokenizer, skip_special_tokens: bool) -> TokenTexts | None:
     """Return the table, or None if the tokenizer is not byte-level and a token's text depends on its neighbours."""
-    return TokenTexts(TokenBytes(tokenizer, skip_special_tokens)) if _is_byte_level(tokenizer) else None
-
-
-def _is_byte_level(tokenizer: CompiledTokenizer) -> bool:
-    """A compiled tokenizer does not show its decoder, so try it. One that also strips spaces does not pass."""
-    space = tokenizer.token_to_id("Ġ")
-    letter = tokenizer.token_to_id("a")
-    return space is not None and letter is not None and tokenizer.decode([space, letter, space]) == " a "
+    return TokenTexts(TokenBytes(tokenizer, skip_special_tokens)) if isinstance(tokenizer.decoder, ByteLevel) else None

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import structlog
-from tokenizers import CompiledTokenizer, Tokenizer
+from tokenizers import Tokenizer
 
 from infctl.domain.errors import ConfigError
 from infctl_daemon.proc.state_file import write_durably
@@ -20,18 +20,18 @@ class TokenizerCache:
 
     def __init__(self, cache: Path | None = None) -> None:
         self._cache = cache
-        self._loaded: dict[str, CompiledTokenizer] = {}
-        self._loading: dict[str, asyncio.Task[CompiledTokenizer]] = {}
+        self._loaded: dict[str, Tokenizer] = {}
+        self._loading: dict[str, asyncio.Task[Tokenizer]] = {}
 
     @property
     def count(self) -> int:
         """The number of loaded tokenizers. None is ever evicted."""
         return len(self._loaded)
 
-    def get(self, digest: str) -> CompiledTokenizer | None:
+    def get(self, digest: str) -> Tokenizer | None:
         return self._loaded.get(digest)
 
-    async def load(self, path: str, digest: str) -> CompiledTokenizer:
+    async def load(self, path: str, digest: str) -> Tokenizer:
         """Return the tokenizer. Raises ConfigError if the file is missing, invalid, or has another digest."""
         if (loaded := self._loaded.get(digest)) is not None:
             return loaded
@@ -51,7 +51,7 @@ class TokenizerCache:
         if self._cache is not None:
             await asyncio.to_thread(_store, self._cache / f"{digest}.json", data)
 
-    def _read(self, path: str, digest: str) -> CompiledTokenizer:
+    def _read(self, path: str, digest: str) -> Tokenizer:
         try:
             return _read(path, digest)
         except ConfigError:
@@ -70,14 +70,14 @@ def _store(path: Path, data: bytes) -> None:
         log.warning("tokenizer.not_stored", file=str(path), why=error.strerror, hint=hint)
 
 
-def _read(path: str, digest: str) -> CompiledTokenizer:
+def _read(path: str, digest: str) -> Tokenizer:
     try:
         return _parse(Path(path).read_bytes(), path, digest)
     except OSError as error:
         raise ConfigError(f"tokenizer {path}: {error.strerror}", reason="TokenizerMissing") from None
 
 
-def _parse(data: bytes, path: str, digest: str) -> CompiledTokenizer:
+def _parse(data: bytes, path: str, digest: str) -> Tokenizer:
     actual_digest = hashlib.sha256(data).hexdigest()
     if actual_digest != digest:
         raise ConfigError(
@@ -86,9 +86,9 @@ def _parse(data: bytes, path: str, digest: str) -> CompiledTokenizer:
         )
     try:
         tokenizer = Tokenizer.from_str(data.decode())
-        # Left over from training in many files. SGLang applies neither, and either would change the prompt.
-        tokenizer.truncation = None
-        tokenizer.padding = None
-        return tokenizer.compile()
-    except ValueError as error:
+    except Exception as error:  # the library raises bare Exception for a malformed file
         raise ConfigError(f"tokenizer {path}: {error}", reason="TokenizerInvalid") from None
+    # Left over from training in many files. SGLang applies neither, and either would change the prompt.
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    return tokenizer

@@ -7,7 +7,7 @@ strings and stop tokens unless `no_stop_trim` is set.
 from collections.abc import Container, Sequence
 from typing import Final
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 from tokenizers.decoders import DecodeStream
 
 from infctl.domain.parsing.tool_calls import overlap
@@ -32,7 +32,7 @@ class Detokenizer:
 
     def __init__(
         self,
-        tokenizer: CompiledTokenizer,
+        tokenizer: Tokenizer,
         prompt_ids: Sequence[int],
         *,
         stops: Sequence[str] = (),
@@ -190,7 +190,7 @@ class Detokenizer:
             self._batched_ids = context_ids
             self._repeated_length = len(text)
             context_ids = []
-        self._stream = self._tokenizer.decode_stream(context_ids, skip_special_tokens=self._skip_special)
+        self._stream = DecodeStream(ids=context_ids, skip_special_tokens=self._skip_special)
 
     def _step(self, token: int) -> str | None:
         self._batched_ids.append(token)
@@ -198,7 +198,7 @@ class Detokenizer:
         if len(self._batched_ids) * 8 < self._silent_ids - 64:
             return None
         assert self._stream is not None
-        piece = self._stream.step(self._batched_ids)
+        piece = self._stream.step(self._tokenizer, self._batched_ids)
         self._lookup = self._pieces if piece else None
         self._silent_ids = 0 if piece else self._silent_ids + len(self._batched_ids)
         self._batched_ids = []
@@ -238,7 +238,7 @@ class Detokenizer:
         """Return the text of the ids (up to `end`) that the incremental decoder has not returned yet."""
         full_text = self._tokenizer.decode(self._context + self._ids[:end], skip_special_tokens=self._skip_special)
         context_text = self._tokenizer.decode(self._context, skip_special_tokens=self._skip_special)
-        return full_text[len(context_text) + self._decoded_length :]
+        return str(full_text[len(context_text) + self._decoded_length :])
 
     def _emit(self, text: str) -> str:
         if not self._stops:

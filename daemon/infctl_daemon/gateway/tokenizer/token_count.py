@@ -10,7 +10,7 @@ is left to the exact count.
 import asyncio
 import random
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 LONG = 20_000  # characters; shorter text is faster to encode than to hand to a thread
 CERTAINTY = 1e12  # so that no cluster ever refuses a text that fits
@@ -23,7 +23,7 @@ BATCH_PIECES = 8  # enough to pay for the switch to a thread
 ORDINARY_TOKEN_LENGTH = 6  # characters; up to this, encoding all of a text costs no more than a full context
 
 
-async def exceeds(tokenizer: CompiledTokenizer, text: str, limit: int) -> bool:
+async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
     """Return whether `text` has more than `limit` tokens. False may also mean that it is close to the limit."""
     if len(text) * (1 if text.isascii() else 4) <= limit:  # a token has at least one byte
         return False
@@ -56,16 +56,14 @@ async def exceeds(tokenizer: CompiledTokenizer, text: str, limit: int) -> bool:
     return False
 
 
-def _count_pieces(
-    tokenizer: CompiledTokenizer, text: str, starts: list[int], size: int, cache: dict[int, int]
-) -> list[int]:
+def _count_pieces(tokenizer: Tokenizer, text: str, starts: list[int], size: int, cache: dict[int, int]) -> list[int]:
     """Return the tokens that each piece adds to the text before it. `cache` holds counts by the hash of a text."""
     pairs = [(text[max(0, start - LEAD_IN) : start], text[max(0, start - LEAD_IN) : start + size]) for start in starts]
     uncounted = list({part for pair in pairs for part in pair if hash(part) not in cache})
     cache.update(
         zip(
             map(hash, uncounted),
-            map(len, tokenizer.encode_batch(uncounted, add_special_tokens=False)),
+            map(len, tokenizer.encode_batch_fast(uncounted, add_special_tokens=False)),
             strict=True,
         )
     )

@@ -38,7 +38,7 @@ class Model:
     def __init__(self, folder):
         write_model(folder)
         self.vocab = Vocabulary(folder)
-        self.text = Tokenizer.from_file(str(folder / "tokenizer.json")).compile().decode
+        self.text = Tokenizer.from_file(str(folder / "tokenizer.json")).decode
 
     def request(self, params, carried=(), plugin="working"):
         params = {**params, "temperature": 0, "max_new_tokens": 150 - len(carried)}

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tokenizers import CompiledTokenizer, Tokenizer
+from tokenizers import Tokenizer
 
 from infctl_daemon.engine.sim.model import CHAT_TEMPLATE, SPECIALS, render_chat, write_model
 from infctl_daemon.engine.sim.ranks.detokenizer import Text
@@ -26,8 +26,8 @@ def vocab(folder: Path) -> Vocabulary:
 
 
 @pytest.fixture(scope="module")
-def tokenizer(folder: Path) -> CompiledTokenizer:
-    return Tokenizer.from_file(str(folder / "tokenizer.json")).compile()
+def tokenizer(folder: Path) -> Tokenizer:
+    return Tokenizer.from_file(str(folder / "tokenizer.json"))
 
 
 def generate(
@@ -65,7 +65,7 @@ def test_seed_revision_and_prefix_each_change_what_follows(vocab: Vocabulary):
     assert all(other != base for other in others)
 
 
-def test_text_is_valid_and_holds_characters_of_several_tokens(vocab: Vocabulary, tokenizer: CompiledTokenizer):
+def test_text_is_valid_and_holds_characters_of_several_tokens(vocab: Vocabulary, tokenizer: Tokenizer):
     ids = generate(vocab, [40], 4000)
     text = tokenizer.decode(ids)
     assert "\ufffd" not in text[:-1]
@@ -77,7 +77,7 @@ def test_text_is_valid_and_holds_characters_of_several_tokens(vocab: Vocabulary,
     ("text", "missing"), [("a", 0), ("é", 1), ("漢", 2), ("漢", 1), ("🙂", 3), ("🙂", 2), ("🙂", 1), ("🙂", 0)]
 )
 def test_missing_bytes_of_a_prompt_cut_inside_a_character(
-    vocab: Vocabulary, tokenizer: CompiledTokenizer, text: str, missing: int
+    vocab: Vocabulary, tokenizer: Tokenizer, text: str, missing: int
 ):
     ids = tokenizer.encode("word " + text).ids
     assert vocab.missing(ids[: len(ids) - missing] if missing else ids) == missing
@@ -101,7 +101,7 @@ def test_banned_tokens_are_not_chosen(vocab: Vocabulary):
 
 @settings(deadline=None)
 @given(text=st.text(max_size=80))
-def test_tokenizer_round_trip(tokenizer: CompiledTokenizer, text: str):
+def test_tokenizer_round_trip(tokenizer: Tokenizer, text: str):
     assert tokenizer.decode(tokenizer.encode(text).ids, skip_special_tokens=False) == text
 
 
@@ -112,7 +112,7 @@ def test_the_folder_is_the_same_each_time(folder: Path, tmp_path: Path):
     assert json.loads((folder / "tokenizer_config.json").read_text())["chat_template"] == CHAT_TEMPLATE
 
 
-def test_special_tokens_are_single_ids(tokenizer: CompiledTokenizer):
+def test_special_tokens_are_single_ids(tokenizer: Tokenizer):
     assert tokenizer.encode("<|user|>\nhi<|end|>").ids[0] == SPECIALS.index("<|user|>")
 
 
@@ -135,7 +135,7 @@ def test_follow_equals_choose_and_fold(vocab: Vocabulary, state: int, salt: int,
 
 @settings(deadline=None)
 @given(ids=st.lists(st.integers(0, 1300), min_size=1, max_size=60), start=st.lists(st.integers(0, 1300), max_size=5))
-def test_detokenizer_fast_path_equals_window(vocab: Vocabulary, tokenizer: CompiledTokenizer, ids: list[int], start):
+def test_detokenizer_fast_path_equals_window(vocab: Vocabulary, tokenizer: Tokenizer, ids: list[int], start):
     short = Text(tokenizer, vocab.ascii_texts(), True, False)
     long = Text(tokenizer, {}, True, False)
     output = generate(vocab, [*start, 40], 60)

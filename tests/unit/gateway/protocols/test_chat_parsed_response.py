@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 import pytest
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request.events import ErrorType
@@ -13,12 +14,10 @@ from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
-from tests.support.engines.tokenizer_file import (
-    build_byte_level,
-    compile_content,
-)
 
-TOKENIZER = compile_content(build_byte_level())
+TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
+TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+TOKENIZER.decoder = decoders.ByteLevel()
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
 CALL = '<tool_call>\n{"name": "look", "arguments": {"a": 1}}\n</tool_call>'
 

@@ -4,6 +4,7 @@ import json
 
 import msgspec
 import pytest
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl.domain.parsing.output import ParserOptions
 from infctl.store.records.cluster import EndpointRecord
@@ -11,10 +12,6 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.request.prepared import ServedVariant
-from tests.support.engines.tokenizer_file import (
-    build_byte_level,
-    compile_content,
-)
 
 USER = {"role": "user", "content": "x"}
 TOOL = {"type": "function", "function": {"name": "f", "parameters": {}}}
@@ -23,7 +20,9 @@ ENDPOINT = EndpointRecord(
     group="a", pool="p", node="n", generation=1, launch="a-1", url="http://x", model="m", revision="r", tokenizer="t",
     tokenizer_digest="d", context_length=64, vocab_size=9, max_running=1, max_queued=1,
 )  # fmt: skip
-TOKENIZER = compile_content(build_byte_level())
+TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
+TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+TOKENIZER.decoder = decoders.ByteLevel()
 
 
 def chat(**fields):

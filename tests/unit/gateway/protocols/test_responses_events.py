@@ -26,7 +26,7 @@ USAGE = Usage.of(1, 1)
 def served(tmp_path_factory):
     write_model(folder := tmp_path_factory.mktemp("sim") / "model")
     record = SimpleNamespace(sampling_defaults={}, reasoning_parser="", tool_call_parser="", eos_ids=[])
-    return ServedVariant(record, Tokenizer.from_file(str(folder / "tokenizer.json")).compile())
+    return ServedVariant(record, Tokenizer.from_file(str(folder / "tokenizer.json")))
 
 
 class Reader:

@@ -17,7 +17,7 @@ def text_ending_in(token, parser="", **sampling):
     record = replace(endpoint("a"), eos_ids=[200002, 200012], tool_call_parser=parser)
     request = GenerationRequest("m", [0], sampling, 9, {})
     job = validate(request, [0], context_length=99, vocab_size=201088, deterministic=False)
-    detokenizer = detokenizer_of(job, ServedVariant(record, Tokenizer(models.WordLevel(VOCABULARY)).compile()))
+    detokenizer = detokenizer_of(job, ServedVariant(record, Tokenizer(models.WordLevel(VOCABULARY))))
     return (detokenizer.feed([1, VOCABULARY[token]]) + detokenizer.finish(VOCABULARY[token])).strip()
 
 

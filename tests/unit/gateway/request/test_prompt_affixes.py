@@ -16,9 +16,8 @@ from tests.unit.gateway.admin.test_metrics_collector import endpoint
     ("affixes", "ids"), [(None, [1, 0]), (PromptAffixes(), [0]), (PromptAffixes((2,), (3,)), [2, 0, 3])]
 )
 async def test_the_engines_affixes_replace_those_of_the_file(length, affixes, ids):
-    uncompiled = Tokenizer(models.WordLevel({"word": 0}, unk_token="word"))
-    uncompiled.post_processor = processors.TemplateProcessing([{"ids": [1]}, {"seq": "A"}])
-    tokenizer = uncompiled.compile()
+    tokenizer = Tokenizer(models.WordLevel({"word": 0}, unk_token="word"))
+    tokenizer.post_processor = processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 1)])
     assert await encode(tokenizer, ["a" * length], 10**6, affixes=affixes) == [ids]
     assert await encode_within(tokenizer, ["a" * length], 10**6, affixes=affixes) == [ids]
 

@@ -1,7 +1,6 @@
 """Tokenising prompts: long text does not block the event loop, and text over the context length is rejected."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -12,14 +11,13 @@ from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 
 async def test_long_texts_do_not_block_the_event_loop() -> None:
     texts = ["the quick brown fox " * 25_000, "and one more"]
-    loop = asyncio.get_running_loop()
-
-    def encode_beside_the_loop(text, **options):
-        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result(timeout=20)
-        return TOKENIZER.encode(text, **options)
-
-    id_lists = await encode(SimpleNamespace(encode=encode_beside_the_loop), texts, 10**9)
-    assert id_lists == [TOKENIZER.encode(text).ids for text in texts]
+    encoding = asyncio.create_task(encode(TOKENIZER, texts, 10**9))
+    iterations = 0
+    while not encoding.done():
+        await asyncio.sleep(0.001)
+        iterations += 1
+    assert iterations > 10
+    assert await encoding == [TOKENIZER.encode(text).ids for text in texts]
 
 
 @pytest.mark.parametrize("text", ["a" * 200, "a" * (LONG + 1)], ids=["in place", "aside"])

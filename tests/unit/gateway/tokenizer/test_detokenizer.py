@@ -3,18 +3,22 @@
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from tokenizers import CompiledTokenizer, Tokenizer, decoders, models
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl_daemon.gateway.tokenizer.byte_vocab import pieces_of
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
-from tests.support.engines.tokenizer_file import (
-    ALPHABET,
-    add_tokens,
-    build_byte_level,
-    compile_content,
-)
 
-TOKENIZER = compile_content(build_byte_level())  # every byte is a token, as at the worst split of a byte-level BPE
+
+def byte_tokenizer() -> Tokenizer:
+    """Every byte is a token, as at the worst split of a byte-level BPE."""
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE(vocab={c: i for i, c in enumerate(alphabet)}, merges=[]))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    return tokenizer
+
+
+TOKENIZER = byte_tokenizer()
 
 
 def ids_of(text: str) -> list[int]:
@@ -41,13 +45,14 @@ def test_a_batch_decodes_like_single_ids(text, cut, broken):
     assert batched.finish(None) == stepwise.finish(None) and batched.text == stepwise.text
 
 
-def mixed_tokenizer() -> CompiledTokenizer:
+def mixed_tokenizer() -> Tokenizer:
     """Include tokens that span two characters, special tokens, and literal added tokens."""
-    content = build_byte_level()
-    content["model"]["vocab"] = {token: i for i, token in enumerate([*ALPHABET, "aÃ", "©Ã", "©b", "ðŁ"])}
-    add_tokens(content, ["<end>"], special=True)
-    add_tokens(content, ["two words", "\ufffd!", "é?"], special=False)
-    return compile_content(content)
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({c: i for i, c in enumerate([*alphabet, "aÃ", "©Ã", "©b", "ðŁ"])}, []))
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.add_special_tokens(["<end>"])
+    tokenizer.add_tokens(["two words", "\ufffd!", "é?"])
+    return tokenizer
 
 
 MIXED = mixed_tokenizer()
@@ -136,10 +141,10 @@ def test_a_run_of_tokens_without_text_is_not_quadratic():
     stream = detok._stream
 
     class Counted:
-        def step(self, ids):
+        def step(self, tokenizer, ids):
             nonlocal steps
             steps += 1
-            return stream.step(ids)
+            return stream.step(tokenizer, ids)
 
     detok._stream = Counted()
     for _ in range(3999):
@@ -156,13 +161,13 @@ def test_stopped_finds_the_stop_string(output, stop):
     assert Detokenizer(TOKENIZER, []).find_stop_string(ids_of(output)) == ""
 
 
-def fallback_tokenizer() -> CompiledTokenizer:
+def fallback_tokenizer() -> Tokenizer:
     """As in Llama 2: a character that is not in the vocabulary is spelt as byte tokens."""
     vocab = [*(f"<0x{byte:02X}>" for byte in range(256)), "a", "▁"]
     tokenizer = Tokenizer(models.BPE({token: i for i, token in enumerate(vocab)}, [], byte_fallback=True))
     steps = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
     tokenizer.decoder = decoders.Sequence(steps)
-    return tokenizer.compile()
+    return tokenizer
 
 
 FALLBACK = fallback_tokenizer()

@@ -59,7 +59,7 @@ def run_detokenizer(model_path: str, source: Pipe, sink: Pipe) -> None:
     """Life of the process; raises `PeerGone` when either side ends."""
     from tokenizers import Tokenizer
 
-    tokenizer = Tokenizer.from_file(str(Path(model_path) / "tokenizer.json")).compile()
+    tokenizer = Tokenizer.from_file(str(Path(model_path) / "tokenizer.json"))
     ascii_texts = Vocabulary(Path(model_path)).ascii_texts()
     live: dict[str, Text] = {}
     while True:

@@ -196,7 +196,7 @@ class Scheduler:
         if self._tokenizer is None:
             from tokenizers import Tokenizer
 
-            self._tokenizer = Tokenizer.from_file(self._tokenizer_path).compile()
+            self._tokenizer = Tokenizer.from_file(self._tokenizer_path)
         return self._tokenizer
 
     # -- steps ----------------------------------------------------------------------------------------------

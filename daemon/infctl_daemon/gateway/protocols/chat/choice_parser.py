@@ -2,8 +2,9 @@
 
 import asyncio
 from collections.abc import Awaitable, Sequence
+from functools import partial
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl.domain.parsing.deltas import Delta, merge_deltas
 from infctl.domain.parsing.output import OutputParser, ParserOptions
@@ -47,12 +48,7 @@ class ChoiceParser:
                  "_tokenizer", "last")  # fmt: skip
 
     def __init__(
-        self,
-        options: ParserOptions,
-        tokenizer: CompiledTokenizer,
-        call_worker: WorkerCall,
-        stream: str,
-        job: GenerationJob,
+        self, options: ParserOptions, tokenizer: Tokenizer, call_worker: WorkerCall, stream: str, job: GenerationJob
     ) -> None:
         reasoning_format = FORMATS.get(options.reasoning or options.inline)
         closing = reasoning_format.closing if reasoning_format else options.reasoning_end
@@ -121,8 +117,8 @@ class ChoiceParser:
         self._finish(is_cut=is_cut)
         if self._output.whole:  # the worker returns only the text of the reasoning
             reasoning = "".join(text for kind, text in self.last if kind == "reasoning")
-            encoding = await asyncio.to_thread(self._tokenizer.encode, reasoning, add_special_tokens=False)
-            self._counter.count = len(encoding)
+            encode = partial(self._tokenizer.encode_batch_fast, add_special_tokens=False)
+            self._counter.count = len((await asyncio.to_thread(encode, [reasoning]))[0])
 
     def _finish(self, *, is_cut: bool) -> None:
         self.last = merge_deltas(self.last + self._output.finish(is_cut=is_cut))

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl.domain.parsing.deltas import Delta
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
@@ -29,7 +29,7 @@ class ParsedChatResponseEncoder(ChatResponseEncoder):
         self,
         batch: RequestBatch,
         created: int,
-        tokenizer: CompiledTokenizer,
+        tokenizer: Tokenizer,
         call_worker: WorkerCall,
         stream: str,
         revision: str = "",

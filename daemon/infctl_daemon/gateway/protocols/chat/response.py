@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.protocols.openai_response import OpenAiResponseEncoder
 from infctl_daemon.gateway.protocols.sse import data, encode, tail
@@ -102,7 +102,7 @@ class ChatChoiceEncoder:
 class ChatLogprobsEncoder:
     """Builds OpenAI's chat `logprobs` object for the new tokens of each frame."""
 
-    def __init__(self, tokenizer: CompiledTokenizer, logprobs: Logprobs, top: int) -> None:
+    def __init__(self, tokenizer: Tokenizer, logprobs: Logprobs, top: int) -> None:
         self._tokenizer = tokenizer
         self._stream_logprobs = logprobs
         self._top = top

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.request.validation import context_exceeded, too_long
@@ -16,7 +16,7 @@ _ALL_TOOLS = (None, "required")  # the values of `tool_choice` for which a templ
 
 
 async def check_chat(
-    chat: ChatRequest, body_size: int, tokenizer: CompiledTokenizer, context_length: int, *, blocks_worker: bool
+    chat: ChatRequest, body_size: int, tokenizer: Tokenizer, context_length: int, *, blocks_worker: bool
 ) -> None:
     """Raise ClientError if the chat's text alone exceeds the context. `body_size` is in bytes.
 

@@ -180,7 +180,7 @@ class MediaRenderer:
             return None
         if media is None and kind == "image" and not await self._expands_images(ids):
             return None
-        added_tokens = self.served.tokenizer.added_tokens
+        added_tokens = self.served.tokenizer.get_added_tokens_decoder()
         candidates = [token for token in new_ids if token in added_tokens and added_tokens[token].special]
         markers = []
         if media:
@@ -212,7 +212,8 @@ class MediaRenderer:
             return None
 
     async def _decode(self, ids: list[int]) -> str:
-        return await asyncio.to_thread(self.served.tokenizer.decode, ids, skip_special_tokens=False)
+        (text,) = await asyncio.to_thread(self.served.tokenizer.decode_batch, [ids], skip_special_tokens=False)
+        return str(text)
 
 
 def _with_messages(chat: ChatRequest, messages: list[parts.Message]) -> ChatRequest:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from tokenizers import CompiledTokenizer
+from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.protocols.openai_response import OpenAiResponseEncoder
 from infctl_daemon.gateway.protocols.sse import data, encode, tail
@@ -90,7 +90,7 @@ class CompletionChoiceEncoder:
 class _Logprobs:
     """Builds OpenAI's `logprobs` object for each frame. With `echo`, the first one includes the prompt."""
 
-    def __init__(self, tokenizer: CompiledTokenizer, job: GenerationJob, batch: RequestBatch) -> None:
+    def __init__(self, tokenizer: Tokenizer, job: GenerationJob, batch: RequestBatch) -> None:
         assert job.logprobs is not None
         self._tokenizer = tokenizer
         self._stream_logprobs: Logprobs = job.logprobs
@@ -141,6 +141,6 @@ class _Logprobs:
             return raw.decode("latin-1")
 
 
-def offsets_of(tokenizer: CompiledTokenizer, ids: Sequence[int]) -> list[int]:
+def offsets_of(tokenizer: Tokenizer, ids: Sequence[int]) -> list[int]:
     """Return the character offset of each token in the text of `ids`."""
     return Detokenizer(tokenizer, ()).feed_each(ids)[1]
