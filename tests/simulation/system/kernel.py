@@ -172,11 +172,14 @@ def wait(timeout: float | None = None, descriptors: Iterable[tuple[int, int]] = 
     if timeout is not None:
         thread.wake(max(timeout, MIN_WAIT_SECONDS))
     loop = asyncio._get_running_loop()
+    task = loop and asyncio.tasks._swap_current_task(loop, None)  # a real thread has only one
     hooks = sys.get_asyncgen_hooks()
     try:
         _scheduler.switch()
     finally:
         asyncio._set_running_loop(loop)
+        if task:
+            asyncio.tasks._swap_current_task(loop, task)
         sys.set_asyncgen_hooks(*hooks)
         for fd, _ in descriptors:
             _waiters.pop(fd, None)
