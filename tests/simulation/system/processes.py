@@ -280,6 +280,8 @@ def install(first: Process) -> None:
     signal.pidfd_send_signal = lambda fd, number: _find(_pidfds[fd].pid).send_signal(number)
     subprocess._fork_exec = _fork_exec
     subprocess._USE_POSIX_SPAWN = False
+    subprocess._CAN_USE_PIDFD_OPEN = False  # it would wait in a real poll
+    subprocess._del_safe.waitpid = _waitpid
     # Without a timeout, it would block in a read.
     subprocess.Popen.communicate = lambda child, input=None, timeout=None: _real_communicate(
         child, input, timeout or NO_TIMEOUT
