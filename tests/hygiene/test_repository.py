@@ -61,7 +61,12 @@ def test_every_shard_of_the_long_tests_matches_something():
 @pytest.mark.cold_start
 @pytest.mark.parametrize(
     ("argv", "allowed"),
-    [(["version"], set()), (["--help"], {"typer"}), (["help", "exit-codes"], {"typer"}), (["gte"], {"typer"})],
+    [
+        (["version"], set()),
+        (["--help"], {"typer"}),
+        (["help", "exit-codes"], {"typer", "pydantic"}),  # Typer converts values with pydantic
+        (["gte"], {"typer", "pydantic"}),
+    ],
 )
 def test_quick_commands_import_nothing_heavy(argv, allowed):
     code = (
