@@ -43,12 +43,13 @@ async def test_partition_holds_data_until_it_ends():
     async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 80):
         code = "import socket, time; peer = socket.create_connection(('127.0.0.1', 80)); time.sleep(5); peer.send(b'x')"
         child = subprocess.Popen([sys.executable, "-c", code])  # noqa: ASYNC220
-        reader, _ = await accepted.get()
+        reader, writer = await accepted.get()
         reading = asyncio.create_task(reader.read(1))
         with network.partition(lambda process: process.pid == child.pid):
             await asyncio.sleep(60)
             assert not reading.done()
         assert await reading == b"x"
+        writer.close()  # the server waits for its connections
 
 
 def start_server():
