@@ -68,6 +68,13 @@ def is_reported_complete(node):
     return _scan_cache(find_cache(""), state_folder(node)).copies[0].is_complete
 
 
+@pytest.mark.parametrize("variable", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
+async def test_a_timeout_of_decades_is_accepted(node, hub, monkeypatch, variable):
+    monkeypatch.setenv(variable, "1500000000")
+    hub.commits[hub.main] = USUAL
+    assert (await download(node, hub) / "model.safetensors").read_bytes() == b"usual"
+
+
 async def test_parts_are_downloaded_and_removed(node, hub):
     parts = ("audio_tokenizer/model.safetensors", "vit/clip/pytorch_model.bin", "dspark/config.json", "head.pt")
     copies = ("2_Dense/pytorch_model.bin", "onnx/config.json", "original/model.safetensors")

@@ -31,6 +31,7 @@ from infctl.domain.engine.hub import (
 PARALLEL_FILES = 4
 REPORT_INTERVAL = 0.25  # at 25 Gbit/s, less than the reserved space arrives between two checks of the disk
 API_TIMEOUT = 10.0
+MAX_TIMEOUT = 86_400  # seconds; longer than the daemon waits, and epoll takes at most 24 days
 _may_download = threading.Event()
 
 
@@ -235,7 +236,15 @@ def _exit_with_daemon() -> None:
     _exit()
 
 
+def _limit_timeouts() -> None:
+    """Users of a mirror set timeouts of decades, which overflow in the library's HTTP client."""
+    for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
+        with contextlib.suppress(KeyError, ValueError):
+            os.environ[name] = str(min(int(os.environ[name]), MAX_TIMEOUT))
+
+
 def main() -> None:
+    _limit_timeouts()
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=HubJob)
     if job.shared:
         os.umask(0o022)
