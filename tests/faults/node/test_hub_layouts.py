@@ -71,6 +71,7 @@ def is_reported_complete(node):
 @pytest.mark.parametrize("variable", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
 async def test_a_timeout_of_decades_is_accepted(node, hub, monkeypatch, variable):
     monkeypatch.setenv(variable, "1500000000")
+    hub.keeps_alive = False  # the timeout overflows only while connecting
     hub.commits[hub.main] = USUAL
     assert (await download(node, hub) / "model.safetensors").read_bytes() == b"usual"
 

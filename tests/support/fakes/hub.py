@@ -29,6 +29,7 @@ class Hub:
         self.flowing.set()
         self.claimed_sizes: dict[str, int] = {}  # in the listing, by file name
         self.cuts = 0  # this many more responses break off after their first chunk
+        self.keeps_alive = True  # the connections of requests for files
         self.sent_bytes = 0
         self.url = ""
         app = web.Application()
@@ -79,6 +80,8 @@ class Hub:
             response.headers["content-range"] = f"bytes {offset}-{len(data) - 1}/{len(data)}"
             data = data[offset:]
         response.content_length = len(data)
+        if not self.keeps_alive:
+            response.force_close()
         await response.prepare(request)
         if request.method == "GET":
             self.sent.append(name)
