@@ -389,6 +389,7 @@ class Components:
         )  # fmt: skip
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
         self.engines.on_abort = aborts.aborted
+        self._failover.await_aborts = aborts.forgotten
         canceller = RemoteCanceller(context, self.engines, store, self.request_store)
         self._intents = StreamIntentRunner(
             context=context, table=table, registry=registry, records=self.records, store=store,

@@ -130,24 +130,38 @@ async def test_second_poison_of_a_crash_spares_the_last_group_after_the_first_is
         assert [fault.group for fault in await cluster.faults()] == ["a"] * 3
 
 
-async def test_request_is_blamed_although_its_client_leaves_while_the_engine_dies(tmp_path):
-    """SGLang prints stacks for seconds after a segfault."""
+@pytest.mark.parametrize(("leaves_after", "deadline"), [(0.3, 60), (3, 60), (5, 1)])
+async def test_request_is_blamed_although_it_ends_while_the_engine_dies(tmp_path, leaves_after, deadline):
+    """SGLang prints stacks for seconds after a segfault. Meanwhile the client leaves, or its deadline passes."""
     async with running(tmp_path, ("a",), tp=1, sim=SLOW_PREFILL, pool=WAITING_POOL) as cluster:
         request = body([20] * 300, 5)
         for crashes in (1, 2):
             rank = await cluster.rank("a", 0)
-            client = asyncio.create_task(watch(cluster.url, request))
+            client = asyncio.create_task(watch(cluster.url, request, headers={"x-infctl-deadline": str(deadline)}))
             await asyncio.sleep(0.2)
             rank.suspend()
-            await asyncio.sleep(3)
+            await asyncio.sleep(leaves_after)
             client.cancel()
-            await asyncio.sleep(3)
+            await asyncio.sleep(6 - leaves_after)
             rank.send_signal(signal.SIGSEGV)
             with contextlib.suppress(psutil.NoSuchProcess):
                 rank.resume()
             await wait_for_crashes(cluster, crashes)
             await cluster.healthy("a")
         assert (await watch(cluster.url, request)).error["type"] == "poison"
+
+
+async def test_request_that_the_engine_has_dropped_is_not_blamed_for_its_crash(tmp_path):
+    """A suspect would be kept from the last group."""
+    sim = (*SLOW_PREFILL, "--chunked-prefill-size=50", "--sim-load-seconds=50")
+    async with running(tmp_path, tp=1, sim=sim) as cluster:
+        request = body([20] * 1000, 5)
+        client = asyncio.create_task(watch(cluster.url, request, group="a"))
+        await asyncio.sleep(0.2)
+        client.cancel()
+        await asyncio.sleep(2)
+        assert (await watch(cluster.url, BAD_REQUEST, group="a")).error
+        assert (await watch(cluster.url, request)).error is None
 
 
 async def test_four_requests_in_a_hang_are_not_taken_for_a_burst(tmp_path):

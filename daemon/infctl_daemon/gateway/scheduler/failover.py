@@ -1,6 +1,7 @@
 """Fails over the streams that have lost their engine, except for the likely causes of its crash."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -14,6 +15,7 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue, sort_by_urgency
 from infctl_daemon.gateway.scheduler.suspects import Suspects
+from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -39,6 +41,7 @@ class Failover(StreamObserver):
     replays: ReplayQueue
     suspects: Suspects
     load_limits: LoadLimits
+    await_aborts: Callable[[str, float], Awaitable[bool]] = field(init=False)  # until a launch confirms them
     crash_loads: dict[str, int] = field(default_factory=dict)  # for peers: our streams on launches that just crashed
     _losses: WeakKeyDictionary[Stream, dict[str, _Loss]] = field(default_factory=WeakKeyDictionary)  # and by launch
 
@@ -49,12 +52,18 @@ class Failover(StreamObserver):
         self._losses.setdefault(stream, {})[launch] = loss
         return loss
 
-    def state_changed(self, stream: Stream) -> None:
-        """A starting request stays a possible cause if its client leaves while the engine may be dying."""
-        is_abandoned = stream.state.phase is Phase.CANCELLING and has_just_started(len(stream.tokens))
-        if is_abandoned and self.suspects.table.may_be_busy(stream.placement.launch):
-            self.note_loss(stream, stream.placement.launch, STALL_NOTICE_WINDOW)
-            asyncio.get_running_loop().call_later(STALL_NOTICE_WINDOW, self._losses.pop, stream, None)  # keeps it alive
+    def attempt_ended(self, attempt: Attempt) -> None:
+        stream = attempt.stream
+        if stream.state.phase in (Phase.CANCELLING, Phase.FAILED) and has_just_started(len(stream.tokens)):
+            self.context.spawn(self._suspect_until_dropped(stream, stream.placement.launch))
+
+    async def _suspect_until_dropped(self, stream: Stream, launch: str) -> None:
+        """A starting request stays a possible cause until the engine has dropped it, which a dying one cannot do."""
+        loss = self.note_loss(stream, launch, STALL_NOTICE_WINDOW)
+        await self.await_aborts(launch, STALL_NOTICE_WINDOW)
+        if self.suspects.table.may_be_busy(launch):  # an engine cannot confirm every abort, such as an embedding's
+            await asyncio.sleep(loss.expires_at - self.context.now())
+        self._losses[stream].pop(launch, None)
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection. A stream that could be blamed, or would end, waits for the notice."""
