@@ -8,9 +8,11 @@ from collections import Counter
 import pytest
 
 from infctl.store.records.poison import LoadLimitRecord
+from tests.faults.controller.test_sleep import assert_served, deploy, wait_for_state
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.one_replica import one_group
+from tests.support.clusters.templated import templated
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
@@ -185,3 +187,27 @@ async def test_gateway_without_traffic_takes_no_share_of_a_limit(tmp_path):
         await until(lambda: all(seen.ids for seen in streams), 30, "all have started")
         assert not any(seen.done for seen in streams)
         await answers
+
+
+@pytest.mark.simulated
+async def test_limit_outlasts_a_sleep_and_ends_with_its_template(tmp_path):
+    async with templated(tmp_path, nodes=2) as cluster:
+        await deploy(cluster, "b")
+        await deploy(cluster, "a", "--min", "0", "--idle", "15s", "--sim-crash-above-running", str(SAFE_LOAD))
+
+        async def send_burst(turn):
+            requests = (body([20 + number, 20 + turn], 20, model="a") for number in range(20))
+            return [seen.error for seen in await asyncio.gather(*(watch(cluster.url, each) for each in requests))]
+
+        for turn in range(3):
+            await assert_served(cluster, "a")
+            await asyncio.sleep(2)
+            await send_burst(turn)
+        await wait_for_state(cluster, "a", "asleep")
+        await asyncio.sleep(10)
+        assert await send_burst(3) == [None] * 20
+        assert len(await cluster.events("launch.failed")) == 3
+
+        await deploy(cluster, "a", "--min", "0", "--idle", "15s")
+        await asyncio.sleep(5)
+        assert not (await cluster.cli("get", "verdicts", "-o", "name"))[1]

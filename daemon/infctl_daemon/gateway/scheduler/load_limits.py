@@ -83,10 +83,10 @@ class LoadLimits:
         while True:
             await asyncio.sleep(1)
             self._sample_loads()
-            if self.verdicts.records and self.launches.groups:
-                for name, record in list(self.verdicts.records.items()):
+            for name, record in list(self.verdicts.records.items()):
+                if any(group.pool == record.pool for group in self.launches.groups.values()):  # or it sleeps
                     self._review(name, record, self.context.now())
-                self.table.on_capacity()
+                    self.table.on_capacity()
 
     def _sample_loads(self) -> None:
         previous, self._loads = self._loads, {}
