@@ -70,6 +70,8 @@ Examples:
 
 RESUME = """Continue a paused rollout. If it is not paused, but has failed or was reverted, try it again.
 
+That also ends the pool's back-offs, from hosts on which it has failed and after failed starts.
+
 \b
 Examples:
   infctl rollout resume pool/llama && infctl rollout status pool/llama

@@ -110,13 +110,13 @@ def pause(snapshot: Snapshot, name: str) -> PoolChange:
 
 
 def resume(snapshot: Snapshot, name: str) -> PoolChange:
-    """End a pause, or else retry a failed rollout: ending a pause alone never brings a bad template back."""
+    """End a pause, or else retry what has failed: ending a pause alone never brings a bad template back."""
     templated(snapshot, name)
     control = snapshot.rollouts.get(name, RolloutControl())
     status = snapshot.pool_status.get(name)
     if control.paused:
         return PoolChange("rollout resumed", "rollout.resumed", control={"paused": False})
-    if status is not None and status.state in FAILED:
+    if status is not None and (status.state in FAILED or status.host_failures or status.sleep.failed_starts):
         return PoolChange("rollout retried", "rollout.retried", control={"retries": control.retries + 1})
     return PoolChange("rollout is not paused")
 

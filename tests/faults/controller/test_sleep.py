@@ -209,6 +209,24 @@ async def test_failed_starts_are_remembered_across_sleeps(tmp_path):
 
 
 @pytest.mark.simulated
+async def test_resume_ends_the_back_off_of_a_repaired_model(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster:
+        await share_one_host(cluster)
+        broken = tmp_path / "broken"
+        await deploy(cluster, "a", "--sim-steps-per-turn", "8", "--sim-fail-start-if", str(broken))
+        await assert_served(cluster, "b")
+        broken.touch()
+        await asyncio.gather(ask(cluster, "a"), keep_busy(cluster, "b", 30))
+        assert "takes no other pool's GPUs" in (await ask(cluster, "a"))[1]
+
+        broken.unlink()
+        assert "retried" in (await cluster.cli("rollout", "resume", "pool/a"))[1]
+        await asyncio.sleep(2)
+        for model in "aba":
+            await assert_served(cluster, model)
+
+
+@pytest.mark.simulated
 async def test_a_start_that_keeps_failing_fails_its_waiting_requests(tmp_path):
     async with templated(tmp_path, nodes=1) as cluster:
         broken = tmp_path / "broken"
