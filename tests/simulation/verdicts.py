@@ -14,6 +14,7 @@ import aiohttp
 from infctl.domain.routing.load_limit import MIN_CRASHES
 from infctl_daemon.engine.sim.model import SPECIALS
 from tests.simulation.agents import Agents, Step, send
+from tests.simulation.engines import COSTS
 from tests.simulation.fleets import BROKEN_FILE, Fleet
 from tests.simulation.scenario import Scenario
 from tests.soak.workload import POISON_BYTE
@@ -34,17 +35,18 @@ _REAL_AGENTS = Agents(0, max_steps=20)
 _CACHE = ("--max-total-tokens", "70000", "--enable-hierarchical-cache", "--sim-poison-token", str(POISON))
 
 
-async def send_poison(fleet: Fleet, *, tries: int = 1) -> None:
+async def send_poison(fleet: Fleet, *, tries: int = 1, context_tokens: int = 1) -> None:
     """The client waits through a load, and tries again after every error."""
+    prompt = [300] * context_tokens + [POISON]
     async with asyncio.timeout(SECONDS), aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http:
         for _ in range(tries):
-            await send(http, fleet.url, [300, POISON], Agents(1, output_tokens=300, timeout=SECONDS), Step(0))
+            await send(http, fleet.url, prompt, Agents(1, output_tokens=300, timeout=SECONDS), Step(0))
             await asyncio.sleep(5)
 
 
-async def _resend_poison(fleet: Fleet) -> None:
+async def _resend_poison(fleet: Fleet, context_tokens: int = 1) -> None:
     try:
-        await send_poison(fleet, tries=SECONDS)
+        await send_poison(fleet, tries=SECONDS, context_tokens=context_tokens)
     except TimeoutError:
         return
 
@@ -185,8 +187,27 @@ VERDICT_SCENARIOS |= {
         engine_args=(*_CACHE, *scenario.engine_args),
         cache_tokens=140_000,
         warm_up_seconds=25,
-        must_recover=False,
     )
     for name, (scenario, agents) in _LONG_CONTEXT_SCENARIOS.items()
     for replicas in (1, 2, 4)
+}
+
+# With production's tokens and rates, which take ten times the CPU. The poison request has a whole context too.
+_LARGE_AGENTS = Agents(0, context_tokens=120_000, tool_tokens=870, output_tokens=250, max_steps=20)
+_LARGE_CACHE = (*COSTS, "--chunked-prefill-size", "8192", *_CACHE, "--max-total-tokens", "700000")
+_LARGE_SCENARIOS = {
+    "large-poison-resent": _make(partial(_resend_poison, context_tokens=_LARGE_AGENTS.context_tokens)),
+    "large-innocent-suspect": _make(_crash_in_a_prefill, ONE_CRASH_SECONDS),
+}
+VERDICT_SCENARIOS |= {
+    f"{name}-{replicas}": replace(
+        scenario,
+        replicas=replicas,
+        agents=replace(_LARGE_AGENTS, count=7 * replicas),
+        engine_args=_LARGE_CACHE,
+        cache_tokens=1_400_000,
+        warm_up_seconds=40,
+    )
+    for name, scenario in _LARGE_SCENARIOS.items()
+    for replicas in (1, 2)
 }
