@@ -196,10 +196,10 @@ async def test_pull_precedes_drain_and_digest_is_pinned(tmp_path, podman):
 async def test_gpu_checks_xid_and_standby(tmp_path, podman):
     gpus = FakeGpus(tmp_path)
     checker = Checker(tmp_path / "env")
-    mounts = [f"{tmp_path}/env:rw", f"{checker.path}:/opt/python"]
+    mounts = [f"{tmp_path}/env:rw", f"{checker.path}:/fake-python"]
     gpu_settings = gpus.config()["gpu"] | {"canary": "auto"}
     settings = lenient_timers(tmp_path, gpu=gpu_settings, images={"allowedMounts": mounts})
-    spec = {"image": IMAGE, "mounts": mounts, "python": "/opt/python", "sim": FAST, "standby": True, **SPEC}
+    spec = {"image": IMAGE, "mounts": mounts, "python": "/fake-python", "sim": FAST, "standby": True, **SPEC}
     try:
         async with running(
             tmp_path / "c", ["a"], gpus={"a": [0, 1]}, daemon_env=gpus.nvml.env, **settings, **spec
