@@ -15,7 +15,6 @@ import httpx
 import pytest
 
 from tests.support.clusters.joined_hosts import JoinedHosts
-from tests.support.processes.real_systemd import PROJECT
 
 NAME = "llm.example.com"
 TOKENS = 30
@@ -25,10 +24,10 @@ PIPX_VENV = "home/amy/.local/share/pipx/venvs/infctl"
 
 
 def build_environment(source, folder):
-    """Install a source tree with the pinned dependencies, in a virtual environment that can be copied to the hosts."""
+    """Install a source tree with its pinned dependencies, in a virtual environment that can be copied to the hosts."""
     uv = [Path(sys.executable).with_name("uv"), "--quiet"]
     subprocess.run([*uv, "venv", "--relocatable", "--python", Path(sys.executable).resolve(), folder], check=True)
-    flags = ["--python", folder / "bin/python", "--constraint", PROJECT / ".ci/constraints.txt", "--compile-bytecode"]
+    flags = ["--python", folder / "bin/python", "--constraint", source / ".ci/constraints.txt", "--compile-bytecode"]
     subprocess.run([*uv, "pip", "install", *flags, "--reinstall-package", "infctl", source], check=True, timeout=600)
     return folder
 
