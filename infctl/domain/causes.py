@@ -201,6 +201,8 @@ _DEVICE_FULL = (
     "cudaerrormemoryallocation",
     "not enough memory. please try to increase --mem-fraction-static",
 )
+# an illegal instruction, an illegal address and a failed assertion in a kernel, which a request can bring about
+SOFTWARE_XIDS = frozenset({13, 31, 43})
 _SIGKILL = (-9, 137)  # 137: a shell or init in between
 # by exit code: argparse's message, and a failed check in the package where SGLang validates its arguments
 _ARGUMENT_ERRORS = {
@@ -316,8 +318,10 @@ def is_external(reason: str, exit_precedence: int) -> bool:
     return is_circumstance or was_killed(reason, exit_precedence)
 
 
-def is_unexplained(reason: str, exit_precedence: int) -> bool:
+def is_unexplained(reason: str, exit_precedence: int, xid: int | None = None) -> bool:
     """Check whether a request or the load may have ended a launch."""
+    if reason == Cause.XID:
+        return xid in SOFTWARE_XIDS
     return traits(reason).unexplained and not is_external(reason, exit_precedence)
 
 

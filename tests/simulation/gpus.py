@@ -1,13 +1,16 @@
-"""One GPU for each simulated host. The daemon reads its kernel log as usual; NVML and the compute check are fakes."""
+"""The GPUs of simulated hosts. The daemon reads its kernel log as usual; NVML and the compute check are fakes."""
 
 import asyncio
 import json
+import os
+import time
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
 
 from infctl.domain.gpu.events import DriverSilent, GpuEvent, MonitorChanged, SampleTaken
 from infctl.domain.gpu.sample import CheckResult, NodeSample, Owner
+from infctl_daemon.engine.sim.ranks.attention_rank import AttentionRank
 from infctl_daemon.gpu import canary
 from infctl_daemon.gpu.nvml import simulated
 from infctl_daemon.gpu.nvml.simulated import SimulatedGpus, sample_of
@@ -26,11 +29,12 @@ class Gpus:
     `owners` has, by host, a process that holds the GPU's memory for as long as it lives.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, per_host: int = 1) -> None:
         self.silent: set[str] = set()
         self.faulty: set[str] = set()
         self.owners: dict[str, kernel.Process] = {}
         self._folder = folder
+        self._per_host = per_host
         self._logs: dict[str, KernelLog] = defaultdict(KernelLog)
         sources.NvmlMonitor = self._make_monitor
         simulated.sample_of = self._sample
@@ -43,8 +47,22 @@ class Gpus:
         path.write_text(json.dumps(config))
         return path
 
-    def log_fault(self, host: str, pid: int) -> None:
-        self._logs[host].xid(0, MMU_FAULT, "MMU Fault: ENGINE GRAPHICS", pid)
+    def log_fault(self, host: str, pid: int, xid: int = MMU_FAULT) -> None:
+        self._logs[host].xid(0, xid, "MMU Fault: ENGINE GRAPHICS", pid)
+
+    def log_poison(self, exit_seconds: float = 1.0) -> None:
+        """A poison request faults on its GPU, and its rank raises the exception so much later."""
+        check_poison = AttentionRank._check_poison
+
+        def fault_first(rank, request) -> None:
+            try:
+                check_poison(rank, request)
+            except RuntimeError:
+                self.log_fault(kernel.current.process.host, os.getpid())
+                time.sleep(exit_seconds)
+                raise
+
+        AttentionRank._check_poison = fault_first
 
     def _make_monitor(self, notify, _log, *, library: str, interval: float) -> SimulatedGpus:
         host = kernel.current.process.host
@@ -58,7 +76,7 @@ class Gpus:
             was_silent = is_silent
             notify(DriverSilent("sample", SAMPLE_DEADLINE) if is_silent else event)
 
-        return SimulatedGpus(pass_on, 1, interval)
+        return SimulatedGpus(pass_on, self._per_host, interval)
 
     def _sample(self, count: int, at: float) -> NodeSample:
         sample = sample_of(count, at)

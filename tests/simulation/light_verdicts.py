@@ -212,6 +212,12 @@ async def _crash_with_xids(count: int, fleet: Fleet) -> None:
         await asyncio.sleep(XID_SECONDS)
 
 
+async def _send_poison_to_gpus(fleet: Fleet, *, tries: int) -> None:
+    fleet.gpus.log_poison()
+    with contextlib.suppress(TimeoutError):
+        await send_poison(fleet, tries=tries)
+
+
 async def _break_gpu(fleet: Fleet) -> None:
     fleet.add_spare_host()
     fleet.gpus.faulty.add("n1")
@@ -396,6 +402,11 @@ def _make_on_gpus(faults, seconds: float = ONE_LOAD_SECONDS) -> Scenario:
     return _make(faults, seconds, _use_gpus)
 
 
+def _make_gpu_poison(tries: int) -> Scenario:
+    scenario = _make_on_gpus(partial(_send_poison_to_gpus, tries=tries), SECONDS)
+    return replace(scenario, engine_args=(*_COSTS, "--sim-poison-token", str(POISON)))
+
+
 def _make_sleep(failing_seconds: float, seconds: float) -> Scenario:
     """It needs the first load, because the controller plans with its time."""
     scenario = _make(partial(_ask_failing_model, failing_seconds), seconds, set_up_control=_never_back_off)
@@ -447,6 +458,8 @@ _SCENARIOS = {
     "wrong-last-vote": _make(partial(_start_beside_wrong_host, is_first=False), TWO_LOADS_SECONDS),
     "wrong-first-vote": _make(partial(_start_beside_wrong_host, is_first=True), TWO_LOADS_SECONDS),
     "xid-hang": _make_on_gpus(_hang_after_xid),
+    "xid-poison-once": _make_gpu_poison(1),
+    "xid-poison-resent": _make_gpu_poison(SECONDS),
     "foreign-xids": _make_on_gpus(_log_foreign_xids, SHORT_SECONDS),
     "bad-gpu": _make_on_gpus(_break_gpu),
     "software-xids": _make_on_gpus(partial(_crash_with_xids, 2)),

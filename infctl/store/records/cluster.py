@@ -491,6 +491,7 @@ class FaultNotice(Record, frozen=True, kw_only=True):
     at_ms: float = 0.0
     caused_by: str = ""
     precedence: int = 0  # a `causes.Precedence`: of several hosts, the highest saw the first exit
+    xid: int | None = None  # the one that ended the launch, if the reason is `xid`
 
 
 class Suspicion(Record, frozen=True, kw_only=True):

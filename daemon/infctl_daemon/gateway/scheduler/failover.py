@@ -81,7 +81,7 @@ class Failover(StreamObserver):
         noted = {stream: lost.pop(notice.launch) for stream, lost in self._losses.items() if notice.launch in lost}
         losses = {stream: loss for stream, loss in noted.items() if now < loss.expires_at and not stream.finish_reason}
         likely_causes = {}
-        if is_unexplained(notice.reason, notice.precedence):
+        if is_unexplained(notice.reason, notice.precedence, notice.xid):
             for stream, loss in losses.items():
                 self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting)
             likely_causes = {stream: loss for stream, loss in losses.items() if stream in self.suspects.likely_causes}

@@ -20,7 +20,14 @@ class FaultNotices:
         return self._last if self._last is not None and self._last.launch == launch else None
 
     def make(
-        self, launch: str, generation: int, reason: str, evidence: str, fault: str = "", precedence: int = 0
+        self,
+        launch: str,
+        generation: int,
+        reason: str,
+        evidence: str,
+        fault: str = "",
+        precedence: int = 0,
+        xid: int | None = None,
     ) -> FaultNotice:
         """Create the launch's notice, or return the existing one. `fault` is the id of its cause, if any.
 
@@ -29,7 +36,8 @@ class FaultNotices:
         notice = self.of(launch)
         if notice is not None:
             if explains(reason, notice.reason):
-                self._last = notice = msgspec.structs.replace(notice, reason=reason, evidence=evidence, caused_by=fault)
+                notice = msgspec.structs.replace(notice, reason=reason, evidence=evidence, caused_by=fault, xid=xid)
+                self._last = notice
             return notice
         self._last = FaultNotice(
             fault_id=fault or fault_id(),
@@ -42,5 +50,6 @@ class FaultNotices:
             at=now_text(),
             at_ms=now_ms(),
             precedence=precedence,
+            xid=xid,
         )
         return self._last

@@ -21,6 +21,7 @@ from infctl_daemon.node.gpu import drain
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.member_loop import MemberLoop
+from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 LaunchKey = tuple[str, str]  # group and launch
@@ -57,7 +58,7 @@ class GpuActions:
         """Stop routing to the launches on the GPU, and return their groups."""
         return self._for_each_launch(effect.pci, (), lambda use: self._suspect(use, effect.finding, effect.why))
 
-    def judge(self, verdict: Judge) -> list[str]:
+    def judge(self, verdict: Judge, xid: int | None = None) -> list[str]:
         """Apply a verdict to the launches on the GPU (on all GPUs if `pci` is ""), and return their groups."""
         if verdict.fault_class.kills:
             return self._for_each_launch(verdict.pci, (), lambda use: self._fail(use, Cause.DEVICE, verdict))
@@ -65,7 +66,7 @@ class GpuActions:
             return self._for_each_launch(verdict.pci, (), lambda use: self._drain(use, verdict))
         groups = self._withdraw_suspicions(verdict.finding)
         if verdict.fault_class is FaultClass.APP and (verdict.pids or self._has_single_launch(verdict.pci)):
-            return self._for_each_launch(verdict.pci, verdict.pids, lambda use: self._fail(use, Cause.XID, verdict))
+            return self._for_each_launch(verdict.pci, verdict.pids, lambda use: self._fail_for_xid(use, verdict, xid))
         return groups
 
     def _has_single_launch(self, pci: str) -> bool:
@@ -83,9 +84,12 @@ class GpuActions:
             act(use)
         return sorted({group for group, _ in by_launch})
 
-    def _owns_any(self, use: GpuAssignment, pids: tuple[int, ...]) -> bool:
+    def _find_launch(self, use: GpuAssignment) -> Launch | None:
         launch = self._loops[use.group].executor.launch if use.is_owner else self._members[use.group].executor.launch
-        tree = launch.tree if launch is not None and launch.name == use.launch else None
+        return launch if launch is not None and launch.name == use.launch else None
+
+    def _owns_any(self, use: GpuAssignment, pids: tuple[int, ...]) -> bool:
+        tree = launch.tree if (launch := self._find_launch(use)) else None
         return tree is not None and any(process.ident.pid in pids for process in tree.watched.values())
 
     # suspicions
@@ -162,6 +166,12 @@ class GpuActions:
             self._loops[use.group].post(gev.DeviceFailed(use.launch, cause, verdict.why, 0.0, verdict.finding))
         else:
             self._members[use.group].post(mev.PartRefused(use.launch, verdict.why, cause, verdict.finding))
+
+    def _fail_for_xid(self, use: GpuAssignment, verdict: Judge, xid: int | None) -> None:
+        """The fault notice gets the number, which tells gateways whether a request may be the cause."""
+        if launch := self._find_launch(use):
+            launch.xid = launch.xid or xid
+        self._fail(use, Cause.XID, verdict)
 
     def _drain(self, use: GpuAssignment, verdict: Judge) -> None:
         self._suspect(use, verdict.finding, verdict.why, ends=True)

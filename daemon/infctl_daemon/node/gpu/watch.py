@@ -436,7 +436,7 @@ class GpuWatch:
         """Apply a verdict. If another finding is what holds the GPU, attribute the verdict to that one."""
         finding = self.state.open.get(verdict.finding)
         if not verdict.fault_class.holds or (finding is not None and finding.fault_class.holds):
-            return self.actions.judge(verdict)
+            return self.actions.judge(verdict, finding.xid if finding else None)
         on_gpu = (other for other in self.state.open.values() if other.pci in ("", verdict.pci))
         holding = (other for other in on_gpu if other.settled and other.fault_class.holds)
         worst = max(holding, key=lambda other: other.fault_class.weight, default=None)

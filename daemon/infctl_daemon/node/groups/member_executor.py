@@ -75,8 +75,11 @@ class MemberExecutor(BaseExecutor[MemberEffect, MemberEvent]):
                 self._spawn(effect, self._probe(launch))
             case ev.WriteFault(launch, reason, evidence, fault):
                 # the transaction fills in the generation
-                precedence = self.launch.precedence if self.launch and self.launch.name == launch else 0
-                notice = self._notices.make(launch, 0, reason, f"node/{context.node}: {evidence}", fault, precedence)
+                current = self._find_launch(launch)
+                precedence = current.precedence if current else 0
+                xid = current.xid if current else None
+                evidence = f"node/{context.node}: {evidence}"
+                notice = self._notices.make(launch, 0, reason, evidence, fault, precedence, xid)
                 self._spawn(effect, self._write_fault(notice))
             case ev.KillPart(launch, reason):
                 self._watches.cancel()

@@ -47,6 +47,7 @@ def exit_of(context: NodeContext, launch: Launch, process: WatchedProcess) -> Pr
         status += ", unexpectedly"
     oom_kills = launch.container.oom_kills() if launch.container else 0
     xid = context.gpus.xid_of(process.ident.pid)
+    launch.xid = launch.xid or xid
     evidence = replace(collect_evidence(code, log, oom_kills), xid=xid, starting=not launch.checked)
     if is_first:
         launch.first_exit = process

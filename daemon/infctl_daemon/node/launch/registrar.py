@@ -215,7 +215,7 @@ class Registrar:
         """Return the launch's fault notice; `current` is its local state."""
         if current is None or current.name != name:
             return self.notices.make(name, 0, reason, evidence, fault)
-        return self.notices.make(name, current.generation, reason, evidence, fault, current.precedence)
+        return self.notices.make(name, current.generation, reason, evidence, fault, current.precedence, current.xid)
 
     async def write_fault(self, notice: FaultNotice) -> None:
         async with asyncio.timeout(STORE_DEADLINE):

@@ -100,6 +100,7 @@ class Launch:
     ending: bool = False
     first_exit: WatchedProcess | None = None  # the process whose exit ended the launch
     precedence: Precedence = Precedence.UNKNOWN  # of that exit
+    xid: int | None = None  # the first that has named one of its processes
     exception: str = ""  # that ended its start
     starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start succeeds or fails
     has_settings: asyncio.Event = field(default_factory=asyncio.Event)  # set when the engine has reported them

@@ -24,7 +24,6 @@ from infctl.domain.gpu.kernel.line import KernelLine
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
-SUSPICIOUS_XIDS = frozenset({13, 31, 43})
 BURST_SECONDS = 180.0
 DAY = 86400.0
 SHARED_FAULT_SECONDS = 5.0  # seconds in which other GPUs may show the same fault
@@ -75,11 +74,8 @@ def ended_for(state: Findings, line: KernelLine, meaning: XidMeaning) -> int | N
     ]
     # these kill every process on the GPU
     severe = [finding for finding in recent if finding.fault_class.holds or not finding.settled]
-    numbers = [
-        finding.key.removeprefix("xid-")
-        for finding in sorted(severe, key=lambda finding: finding.last_at, reverse=True)
-    ]
-    return next((int(number) for number in numbers if number.isdecimal()), None)
+    newest_first = sorted(severe, key=lambda finding: finding.last_at, reverse=True)
+    return next((finding.xid for finding in newest_first if finding.xid is not None), None)
 
 
 def _judge_once(transition: Transition, name: str, pci: str, finding: Finding, pids: tuple[int, ...]) -> None:

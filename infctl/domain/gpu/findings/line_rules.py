@@ -7,8 +7,9 @@ GPU is recorded for the node and all GPUs are sampled. Replayed lines open findi
 
 from dataclasses import replace
 
+from infctl.domain.causes import SOFTWARE_XIDS
 from infctl.domain.gpu import events as ev
-from infctl.domain.gpu.findings.app_rules import SUSPICIOUS_XIDS, class_for, judge_app_fault, note_burst
+from infctl.domain.gpu.findings.app_rules import class_for, judge_app_fault, note_burst
 from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.findings.state import (
     FOLLOW_UP_SECONDS,
@@ -144,7 +145,7 @@ def _apply_meaning(transition: Transition, event: ev.LineSeen, key: str, meaning
             transition.emit(ev.Ask((line.pci,) if line.pci else ()))
     if fault_class is FaultClass.UNKNOWN and is_first:  # warn once, even if the text varies
         transition.warn("unknown-fault", line.pci, f"{key} is not in the catalogue: {line.text[:160]}")
-    if not switch and line.xid in SUSPICIOUS_XIDS:
+    if not switch and line.xid in SOFTWARE_XIDS:
         note_burst(transition, line, event.at, event.replayed)
 
 

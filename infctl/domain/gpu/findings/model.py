@@ -46,3 +46,9 @@ class Finding:
     latest: str = ""
     caused_by: int | None = None
     blocks_start: bool = False
+
+    @property
+    def xid(self) -> int | None:
+        """The number of the Xid that this finding is about, if any."""
+        number = self.key.removeprefix("xid-")
+        return int(number) if number.isdecimal() else None

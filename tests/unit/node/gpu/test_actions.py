@@ -38,7 +38,7 @@ class Node:
         self.cluster = ClusterSnapshot()
         self.context: Any = SimpleNamespace(node="a", cluster=self.cluster, gpu_doubts={})
         tree = SimpleNamespace(watched={1: SimpleNamespace(ident=SimpleNamespace(pid=71))})
-        launch = SimpleNamespace(name="g-1", tree=tree)
+        launch = SimpleNamespace(name="g-1", tree=tree, xid=None)
         self.loop: Any = SimpleNamespace(
             state=SimpleNamespace(launch="g-1"), post=self.posted.append, executor=SimpleNamespace(launch=launch)
         )
