@@ -187,8 +187,8 @@ class Promise:
 
 
 def stays_on_slow_worker(cell: Cell) -> bool:
-    """Return whether the request stays on its slow worker, because it has tokens and cannot be replayed."""
-    return cell.fault is Fault.CRAWL and cell.kind.contract == "none" and cell.moment in _BEGUN
+    """Return whether the request stays on its slow worker, because it may be the cause, or cannot be replayed."""
+    return cell.fault is Fault.CRAWL and (cell.moment not in _BEGUN or cell.kind.contract == "none")
 
 
 def promised(cell: Cell) -> Promise:
@@ -196,7 +196,7 @@ def promised(cell: Cell) -> Promise:
     fault = cell.fault
     moment = cell.moment
     if stays_on_slow_worker(cell):
-        return Promise({End.WHOLE}, 1, silence=20.0)
+        return Promise({End.WHOLE}, len(orders(fault, moment)), silence=20.0)
     lost = cell.kind.contract == "none" and (moment in _BEGUN or fault is Fault.ERROR_AFTER)
     ends = {End.NOT_RECOVERABLE if lost else End.WHOLE}
     attempts = 1 if lost else 1 + len(orders(fault, moment))

@@ -161,7 +161,7 @@ async def test_the_answer_is_whole(matrix: MatrixCluster, cell: Cell) -> None:
         if cell.moment is Moment.QUEUED:
             busy.append(await matrix.occupy(first))
         if stays_on_slow_worker(cell):
-            busy.append(asyncio.create_task(matrix.order_fault(first, {"kind": "clear"}, after=4.0)))
+            busy.append(asyncio.create_task(matrix.order_fault(targets[-1], {"kind": "clear"}, after=4.0)))
         history = await ask(cluster.url, cell.kind, long=long, group=first)
     finally:
         for task in busy:

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from infctl.domain.gpu.events import DriverSilent, GpuEvent, MonitorChanged, SampleTaken
 from infctl.domain.gpu.sample import CheckResult, NodeSample, Owner
-from infctl_daemon.engine.sim.ranks.attention_rank import AttentionRank
 from infctl_daemon.gpu import canary
 from infctl_daemon.gpu.nvml import simulated
 from infctl_daemon.gpu.nvml.simulated import SimulatedGpus, sample_of
 from infctl_daemon.node.gpu import sources
+from tests.simulation.poison import before_exception
 from tests.simulation.system import kernel
 from tests.support.gpu.gpus import KernelLog
 
@@ -52,17 +52,12 @@ class Gpus:
 
     def log_poison(self, exit_seconds: float = 1.0) -> None:
         """A poison request faults on its GPU, and its rank raises the exception so much later."""
-        check_poison = AttentionRank._check_poison
 
-        def fault_first(rank, request) -> None:
-            try:
-                check_poison(rank, request)
-            except RuntimeError:
-                self.log_fault(kernel.current.process.host, os.getpid())
-                time.sleep(exit_seconds)
-                raise
+        def fault() -> None:
+            self.log_fault(kernel.current.process.host, os.getpid())
+            time.sleep(exit_seconds)
 
-        AttentionRank._check_poison = fault_first
+        before_exception(fault)
 
     def _make_monitor(self, notify, _log, *, library: str, interval: float) -> SimulatedGpus:
         host = kernel.current.process.host

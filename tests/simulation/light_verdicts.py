@@ -28,6 +28,7 @@ from infctl_daemon.proc import tree as process_tree
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import MODEL, Fleet
 from tests.simulation.gpus import Gpus
+from tests.simulation.poison import hang_in_next_prefill, hang_on_poison
 from tests.simulation.scenario import Scenario
 from tests.simulation.system import kernel, loop
 from tests.simulation.system.kernel import Process
@@ -328,6 +329,16 @@ async def _take_long_step(seconds: float, fleet: Fleet) -> None:
         fleet.inject(0, "clear")
 
 
+async def _hang_in_a_prefill(_: Fleet) -> None:
+    hang_in_next_prefill(_AGENTS.context_tokens)
+
+
+async def _send_hanging_poison(fleet: Fleet, *, tries: int) -> None:
+    hang_on_poison()
+    with contextlib.suppress(TimeoutError):
+        await send_poison(fleet, tries=tries)
+
+
 async def _fail_targets_of_moves(seconds: float, fleet: Fleet) -> None:
     """The first engine takes a step of two minutes. For so long, the others fail every request."""
     others = range(1, fleet.replicas)
@@ -402,9 +413,18 @@ def _make_on_gpus(faults, seconds: float = ONE_LOAD_SECONDS) -> Scenario:
     return _make(faults, seconds, _use_gpus)
 
 
+def _with_poison(scenario: Scenario, after_tokens: int = 0) -> Scenario:
+    return replace(
+        scenario, engine_args=(*_COSTS, f"--sim-poison-token={POISON}", f"--sim-poison-after={after_tokens}")
+    )
+
+
 def _make_gpu_poison(tries: int) -> Scenario:
-    scenario = _make_on_gpus(partial(_send_poison_to_gpus, tries=tries), SECONDS)
-    return replace(scenario, engine_args=(*_COSTS, "--sim-poison-token", str(POISON)))
+    return _with_poison(_make_on_gpus(partial(_send_poison_to_gpus, tries=tries), SECONDS))
+
+
+def _make_hanging_poison(tries: int, after_tokens: int = 0) -> Scenario:
+    return _with_poison(_make(partial(_send_hanging_poison, tries=tries), SECONDS), after_tokens)
 
 
 def _make_sleep(failing_seconds: float, seconds: float) -> Scenario:
@@ -481,6 +501,10 @@ _SCENARIOS = {
     "harmless-stuck-rank": _make_on_gpus(partial(_leave_stuck_rank, holds_gpu=False)),
     "stuck-rank-without-nvml": _make(partial(_leave_stuck_rank, holds_gpu=True)),
     "deadlock": _make_with_penalties(partial(_take_long_step, TWO_LOADS_SECONDS), TWO_LOADS_SECONDS),
+    "innocent-hang": _make(_hang_in_a_prefill, SECONDS),
+    "hanging-poison-once": _make_hanging_poison(1),
+    "hanging-poison-resent": _make_hanging_poison(SECONDS),
+    "late-hanging-poison-once": _make_hanging_poison(1, after_tokens=10),
     "long-step": _make_with_penalties(partial(_take_long_step, 60), SHORT_SECONDS),
     "late-thaw": _make_freeze(320),
     "failing-targets": _make(partial(_fail_targets_of_moves, 120), SHORT_SECONDS),

@@ -437,12 +437,12 @@ async def test_request_that_hangs_engines_is_refused_the_second_time(tmp_path):
     health = {"hangSeconds": 14, "warmup": False}
     async with running(tmp_path, ("a",), tp=1, sim=sim, health=health, **FAST_RESTART) as cluster:
         request = body(prompt=[5] * 2000)
-        for hangs in (1, 2):
-            assert (await watch(cluster.url, request)).error["type"] == "poison"
+        for hangs, error_type in ((1, "unavailable"), (2, "poison")):
+            assert (await watch(cluster.url, request)).error["type"] == error_type
             await wait_for_crashes(cluster, hangs)
             await cluster.healthy("a")
         assert "is refused until" in (await watch(cluster.url, request)).error["message"]
-        assert (await cluster.get(cluster.admin + "/v1/status"))["counters"]["poison"] == 2
+        assert (await cluster.get(cluster.admin + "/v1/status"))["counters"]["poison"] == 1
 
 
 @pytest.mark.simulated

@@ -139,7 +139,7 @@ async def test_request_past_the_hang_deadline_costs_one_group(cluster):
         http.post(f"{cluster.url}/v1/completions", json=request, headers=headers) as response,
     ):
         error = (await response.json())["error"]
-    assert (error["type"], error["retryable"], response.headers["x-should-retry"]) == ("poison", False, "false")
+    assert (error["type"], error["retryable"]) == ("unavailable", True)
     (notice,) = await until(cluster.faults, 20, "the fault notice")
     assert (notice.launch, notice.reason) == (a, "hang") and f"hang deadline of {HANG_SECONDS} s" in notice.evidence
     assert (await cluster.healthy("a", "b"))[1] == b
@@ -162,13 +162,15 @@ async def test_long_prompt_leaves_a_stopped_rank(cluster):
         assert await served_by(cluster, await task) == ("b", 1)
 
 
-async def test_short_prompt_leaves_a_deadlocked_scheduler(cluster):
+async def test_stream_leaves_a_deadlocked_scheduler_and_a_starting_request_stays(cluster):
+    stream = await running_stream(cluster, "a")
     async with aiohttp.ClientSession() as http:
         await http.post(f"http://127.0.0.1:{FAULT_PORTS['a']}/fault", json={"kind": "slow", "factor": 1e5})
     before = await scrape(cluster.admin)
-    seen = await watch(cluster.url, body(tokens=5), group="a")
+    starting = asyncio.create_task(watch(cluster.url, body(tokens=5), group="a"))
+    seen = await stream
     assert (await scrape(cluster.admin)).since(before)["infctl_gateway_broken_attempts_total", "frozen"] == 1
     assert await served_by(cluster, seen) == ("b", 1)
     (moved,) = [e for e in await cluster.events("stream.migrating") if e.subject == f"stream/{seen.stream}"]
     assert moved.message.startswith("frozen"), "it did not wait for the fault notice"
-    (await cluster.rank("a", 0)).kill()
+    assert "was not sent again" in (await starting).error["message"]

@@ -72,7 +72,7 @@ class FailureDetector(StreamObserver):
             self._on_stall,
             self.last_seen.frame_at,
             table.speeds.needs_sample,
-            self.migrator.on_woken,
+            self._on_woken,
         )
         suspects = self.failover.suspects
         self._handler = StallHandler(
@@ -193,6 +193,10 @@ class FailureDetector(StreamObserver):
             return
         self.quarantine.frozen(launch, why)
         self._handler.handle(launch, why, seconds, unreachable)
+
+    def _on_woken(self, launch: str) -> None:
+        self._handler.excuse(launch)
+        self.migrator.on_woken(launch)
 
     async def _poll_heartbeat(self, launch: str, timeout: float) -> float | None:
         """Return the newest scheduler timestamp (by the launch's clock), or None on a timeout. Raises OwnTrouble."""

@@ -4,14 +4,13 @@ Invariant: a request leaves a stalled worker only when another group is prepared
 stall fails no request, since the worker may only be slow.
 """
 
-import math
 from collections.abc import Callable
 
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.machine import is_movable
-from infctl.domain.request.stall_policy import SLOW_PREFILL, Action, Affected, Stall, decide
+from infctl.domain.request.stall_policy import SLOW_PREFILL, Action, Affected, Stall, decide, may_be_cause
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import BROKEN
@@ -21,7 +20,6 @@ from infctl_daemon.gateway.scheduler.replay_queue import sort_by_urgency
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.attempt import Attempt
-from infctl_daemon.gateway.streams.ports import LiveAttempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -48,12 +46,10 @@ class StallHandler:
         self._suspects = suspects
         self._prefills = prefills
         self._unsent_tokens = unsent_tokens
-        self._unusual_moved_at = -math.inf
 
     def handle(self, launch: str, why: str, seconds: float, unreachable: float = 0.0) -> None:
         """Act on a stall that has lasted `seconds`; called repeatedly while it lasts."""
         record = self._table.record(launch)
-        prefill_rate = self._prefills.stats(launch)[0] or SLOW_PREFILL
         # a launch that has left the routing table is not waited for
         hang_seconds = record.hang_seconds if record else 0.0
         unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
@@ -65,55 +61,98 @@ class StallHandler:
             step=self._prefills.step(launch),
             unfit=unfit,
         )
+        if unfit:
+            self.excuse(launch)
+        failing = [*self._handle_attempts(launch, why, stall), *self._handle_slices(launch, stall)]
+        if failing:
+            why = f"its worker made no progress on it within the hang deadline of {hang_seconds:g} s"
+            self._fail(launch, failing, why)
+
+    def excuse(self, launch: str) -> None:
+        """Count a stall against no request, because it is over or has another cause, unless the launch has ended."""
+        if self._table.record(launch) is None or self._table.fault_of(launch) is not None:
+            return
+        self._suspects.excuse([launch])
+        for stream in self._registry.streams_on(launch):
+            stream.stalls = tuple(other for other in stream.stalls if other != launch)
+
+    def _handle_attempts(self, launch: str, why: str, stall: Stall) -> list[Stream]:
+        """Return the streams that must fail."""
+        failing = []
         unsent = {attempt.stream: self._unsent_tokens(attempt) for attempt in self._registry.attempts_on(launch)}
         for stream in sort_by_urgency(unsent):
             if (attempt := stream.attempt) is None:
                 continue
-            action = decide(stall, _describe_request(stream, attempt, prefill_rate, unsent[stream]))
+            request = self._describe_request(stream, launch, stream.state.committed - attempt.base + unsent[stream])
+            action = self._decide(stream, launch, stall, request)
             if action is Action.FAIL:
-                self._suspects.add_crash(stream, launch, stream.placement.group, is_starting=True)
-                self._suspects.judge(launch, [stream], why)  # or copies would hang one engine after another
-                self._context.metrics.count(BROKEN, Break.FROZEN)
-                stream.feed(
-                    ev.Condemned(f"its worker made no progress on it within the hang deadline of {hang_seconds:g} s")
-                )
-            elif seconds >= hang_seconds:
+                failing.append(stream)
+            elif stall.seconds >= stall.hang:
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(ev.LaunchLost(launch, Break.FROZEN, why))
-            elif not self._migrator.is_leaving_stall(stream) and self._may_move(
-                action, stream, launch, urgent=unfit or unreachable > 0
-            ):
-                self._migrator.leave_stall(stream, launch, why, seconds, is_suspect=action is not Action.MOVE)
+            elif action in (Action.MOVE, Action.MOVE_ONCE) and self._may_move(stream, launch, stall):
+                self._migrator.leave_stall(stream, launch, why, stall.seconds, is_suspect=action is Action.MOVE_ONCE)
+        return failing
 
-    def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:
-        """Return whether the pool has the ready groups that the action needs, and they have not failed the stream."""
-        if action is Action.STAY or self._migrator.has_failed_often(stream):
-            return False
-        route = self._router.alternative(stream, (launch,), urgent=urgent)
-        if route is None:
-            return False
-        if action is not Action.MOVE_UNUSUAL:
-            return True
-        # one at a time, so that the stall it may cause is seen before the next one takes another group
-        if self._context.now() - self._unusual_moved_at < 2 * self._context.limits.stall:
-            return False
-        target_launch = (route.prefill or route.decoder).launch
-        if self._router.alternative(stream, (launch, target_launch), urgent=True) is None:
-            return False
-        self._unusual_moved_at = self._context.now()
-        return True
+    def _handle_slices(self, launch: str, stall: Stall) -> list[Stream]:
+        """A slice can hang its target like any other prefill. Return the streams that must fail."""
+        failing = []
+        for preparation, request in self._migrator.queue.list_slices(launch):
+            stream = preparation.stream
+            age = self._context.now() - request.sent_at
+            has_hung_another = bool(self._list_other_hangs(stream, launch))
+            affected = Affected(tokens=0, age=age, prefill=0.0, has_hung_another=has_hung_another)  # a slice is short
+            action = self._decide(stream, launch, stall, affected)
+            request.is_likely_cause = action in (Action.HOLD, Action.SUSPECT, Action.FAIL)
+            if action is Action.FAIL:
+                failing.append(stream)
+        return failing
 
+    def _describe_request(self, stream: Stream, launch: str, tokens: int) -> Affected:
+        job = stream.job
+        state = stream.state
+        sampling = job.sampling
+        penalised = sampling.frequency_penalty or sampling.presence_penalty or sampling.repetition_penalty != 1.0
+        prefill_rate = self._prefills.stats(launch)[0] or SLOW_PREFILL
+        return Affected(
+            tokens=tokens,
+            age=stream.seconds_since_dispatch(),
+            prefill=(job.prompt_tokens + state.committed) / prefill_rate,
+            compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),
+            movable=(is_movable(state) or state.restartable) and state.migrations < state.migration_limit,
+            has_hung_another=bool(self._list_other_hangs(stream, launch)),
+        )
 
-def _describe_request(stream: Stream, attempt: LiveAttempt, prefill_rate: float, unsent_tokens: int) -> Affected:
-    job = stream.job
-    state = stream.state
-    sampling = job.sampling
-    penalised = sampling.frequency_penalty or sampling.presence_penalty or sampling.repetition_penalty != 1.0
-    return Affected(
-        tokens=state.committed - attempt.base + unsent_tokens,
-        age=stream.seconds_since_dispatch(),
-        prefill=(job.prompt_tokens + state.committed) / prefill_rate,
-        compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),
-        movable=(is_movable(state) or state.restartable) and state.migrations < state.migration_limit,
-        moved=stream.moved_as_suspect,
-    )
+    def _list_other_hangs(self, stream: Stream, launch: str) -> list[str]:
+        """Return the other launches that stalled on the stream, and are still stalled or have ended."""
+        others = (other for other in stream.stalls if other != launch)
+        return [other for other in others if self._table.may_be_busy(other) or self._table.record(other) is None]
+
+    def _decide(self, stream: Stream, launch: str, stall: Stall, request: Affected) -> Action:
+        """Also note what the stall says about the stream. Its client may time out, and send it to the next worker."""
+        action = decide(stall, request)
+        if may_be_cause(stall, request) and launch not in stream.stalls:
+            stream.stalls += (launch,)
+        if action in (Action.SUSPECT, Action.FAIL) and launch not in self._suspects.crashes.get(stream, ()):
+            record = self._table.record(launch)
+            group = record.group if record else ""
+            for other in self._list_other_hangs(stream, launch):
+                self._suspects.add_crash(stream, other, group, is_starting=False)
+            self._suspects.add_crash(stream, launch, group, is_starting=request.is_starting)
+        return action
+
+    def _may_move(self, stream: Stream, launch: str, stall: Stall) -> bool:
+        """Check that it is not moving yet, that another group is ready, and that others have not kept failing it."""
+        if self._migrator.is_leaving_stall(stream) or self._migrator.has_failed_often(stream):
+            return False
+        return self._router.alternative(stream, (launch,), urgent=stall.unfit or stall.unreachable > 0) is not None
+
+    def _fail(self, launch: str, streams: list[Stream], why: str) -> None:
+        """A stream that has only a slice on the launch goes on where it is."""
+        self._suspects.judge(launch, streams, why)
+        for stream in streams:
+            self._context.metrics.count(BROKEN, Break.FROZEN)
+            if stream.attempt and launch not in stream.attempt.launches:
+                stream.drop_preparation()
+            else:
+                stream.feed(self._suspects.likely_causes.get(stream) or ev.LaunchLost(launch, Break.FROZEN, why))

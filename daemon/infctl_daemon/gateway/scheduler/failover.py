@@ -83,7 +83,8 @@ class Failover(StreamObserver):
         likely_causes = {}
         if is_unexplained(notice.reason, notice.precedence, notice.xid):
             for stream, loss in losses.items():
-                self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting)
+                if self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting):
+                    self.suspects.likely_causes[stream] = None
             likely_causes = {stream: loss for stream, loss in losses.items() if stream in self.suspects.likely_causes}
             self.crash_loads[notice.launch] = len(losses)
             self.suspects.table.publish_soon()

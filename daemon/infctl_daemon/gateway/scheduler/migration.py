@@ -78,14 +78,13 @@ class Migrator:
     def leave_stall(self, stream: Stream, launch: str, why: str, seconds: float, *, is_suspect: bool = False) -> None:
         """Move a stream off a launch that has stalled for `seconds`, unless that wakes first.
 
-        One that `is_suspect` of the stall has waited long, and must not hold two workers at once (R6).
+        One that `is_suspect` of the stall must not hold two workers at once (R6).
         """
         if self.is_leaving_stall(stream):
             return
         switch = ev.LaunchLost(launch, Break.FROZEN, why)
         since = stream.context.now() - seconds
         move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), since, avoid=stream.state.excluded)
-        stream.moved_as_suspect |= is_suspect
         if stream.attempt and stream.state.committed > stream.attempt.base:  # or it came during the stall
             self.failover.note_loss(stream, launch, STALL_NOTICE_WINDOW)  # a crash looks like a stall at first
         if is_suspect or self.has_failed_often(stream) or not self._prepare(stream, move):
@@ -183,15 +182,10 @@ class Migrator:
         for stream, preparation in list(self.queue.preparations.items()):
             if stream.preparation is not preparation:
                 continue
-            has_slice = self.queue.has_slice(preparation)
-            is_unstarted = not (has_slice or preparation.confirmed)
+            is_unstarted = not (self.queue.has_slice(preparation) or preparation.confirmed)
             if preparation.has_woken:
                 self.queue.drop(preparation)
-            elif self.queue.is_target_gone(preparation) or (is_unstarted and stream.job.request.model in grown_models):
-                self.queue.drop(preparation)
-                self._route_again(preparation)
-            elif self.queue.is_target_stalled(preparation) and self._has_alternative(preparation):
-                stream.moved_as_suspect |= has_slice and not stream.tokens
+            elif self._must_leave_target(preparation) or (is_unstarted and stream.job.request.model in grown_models):
                 self.queue.drop(preparation)
                 self._route_again(preparation)
 
@@ -219,8 +213,13 @@ class Migrator:
         known.update(endpoint.launch for endpoint in new)
         return models
 
-    def _has_alternative(self, preparation: Preparation) -> bool:
+    def _must_leave_target(self, preparation: Preparation) -> bool:
+        """A stream leaves a stalled target only if there is another, which it would not stall too."""
         move = preparation.move
+        if self.queue.is_target_gone(preparation):
+            return True
+        if not self.queue.is_target_stalled(preparation) or self.queue.may_have_stalled_target(preparation):
+            return False
         if move.source is Source.NONE and preparation.stream.caller.pin:
             return False
         exclude = (move.origin, *move.avoid) if move.source.is_alive else ()

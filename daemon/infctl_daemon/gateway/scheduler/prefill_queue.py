@@ -165,6 +165,15 @@ class PrefillQueue(StreamObserver):
     def has_slice(self, preparation: Preparation) -> bool:
         return preparation in self._targets[preparation.replica].round.slices
 
+    def list_slices(self, launch: str) -> list[tuple[Preparation, Slice]]:
+        """Return the streams' slices that the launch is computing, without those of copies."""
+        rounds = (target.round for target in self._targets.values() if target.launch == launch)
+        return [entry for current in rounds for entry in current.slices.items() if not entry[0].is_copy]
+
+    def may_have_stalled_target(self, preparation: Preparation) -> bool:
+        request = self._targets[preparation.replica].round.slices.get(preparation)
+        return request is not None and request.is_likely_cause and not preparation.is_copy
+
     def is_target_stalled(self, preparation: Preparation) -> bool:
         """A long slice makes a healthy worker suspect too, so its round must be overdue as well."""
         is_suspect = EndpointState.SUSPECT in self._read_states(preparation)
@@ -207,6 +216,8 @@ class PrefillQueue(StreamObserver):
             self._wake(target)
 
     def _time_out(self, target: _Target, preparation: Preparation) -> None:
+        if self.table.health_of(target.launch).is_stalled and self.may_have_stalled_target(preparation):
+            return  # it has the hang deadline
         if preparation.move.source is Source.NONE:  # a new request may wait for as long as its own timeout allows
             self._close_slice(target, preparation)
             preparation.give_up_caching()

@@ -189,8 +189,7 @@ def choose_caching(table: RoutingTable, stream: Stream, route: Route, *, is_copy
         return Caching.NONE
     if not record.prefix_cache or not (is_copy or stream.state.replayable) or stream.job.sampling.task:
         return Caching.NONE
-    # SGLang computes a prompt again for its logprobs. One that may hang workers must be an attempt, to be judged (R6).
-    if not stream.tokens and (stream.job.wants_prompt_logprobs or stream.moved_as_suspect):
+    if not stream.tokens and stream.job.wants_prompt_logprobs:  # SGLang computes a prompt again for those
         return Caching.NONE
     # A prefill worker caches only what it transfers, so each slice would transfer the whole prefix again.
     if route.prefill or any(not image.position for image in request.images):

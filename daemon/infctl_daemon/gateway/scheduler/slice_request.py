@@ -1,5 +1,6 @@
 """Requests that only make a worker compute and cache a prefix. Their output never reaches a stream (R3)."""
 
+import asyncio
 import os
 import ssl
 from collections.abc import Callable, Sequence
@@ -49,6 +50,8 @@ class Slice:
         self.rid = rid
         self.end = end
         self.max_prefill = max_prefill
+        self.sent_at = asyncio.get_running_loop().time()
+        self.is_likely_cause = True  # of a stall of its target, until the stall shows another
         self.was_cut = False
         self.found_cached = 0
         self.cached_details: dict[str, Any] | None = None

@@ -99,22 +99,22 @@ class Suspects(StreamObserver):
             record = structs.replace(record, refused_until=text_of(now_ms() + 1000 * seconds))
         self.verdicts.put(record.digest, record)
 
-    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> None:
-        """Count a crash against a stream that was in it."""
+    def add_crash(self, stream: Stream, launch: str, group: str, *, is_starting: bool) -> bool:
+        """Count a crash or a hang against a stream that was in it. Return whether the stream is a likely cause."""
         record = self._find_record(stream) if is_starting or stream in self.crashes else None
         earlier = record.launches if record and is_starting else self.crashes.get(stream, ())
         crashes = self.crashes[stream] = tuple(dict.fromkeys((*earlier, launch)))[-MAX_LAUNCHES:]
         if not is_starting and len(crashes) == 1 and not self._refuse(record):
-            return  # but two crashes are rarely chance, and a replay may cost a third engine
-        self.likely_causes[stream] = None
+            return False  # but two crashes are rarely chance, and a replay may cost a third engine
         if record and (launch in record.launches or self._refuse(record)):  # a copy has been counted
-            return
+            return True
         marks = poison.count_marks(record.marks if record else 0, len(crashes), is_starting=is_starting)
         self._remember(stream, group, marks)
         if marks:
             log.info("stream.suspected", request_id=request_of(stream.id) or stream.id, marks=marks, launches=crashes)
         if marks >= MARKS_FOR_REFUSAL:
             self._refused.add(stream.job.request.model, self.context.now())
+        return True
 
     def list_refused(self, launch: str) -> list[PoisonRecord]:
         """Return the requests that this crash has got refused."""
@@ -137,7 +137,7 @@ class Suspects(StreamObserver):
         records = list(self.verdicts.records.values())
         now = self.context.now()
         starting = sum(record.marks > 0 and launch in record.launches for record in records)
-        self._starting.add(launch, now, starting - self._starting.totals(now)[launch])  # a hang is judged per stream
+        self._starting.add(launch, now, starting - self._starting.totals(now)[launch])  # it may be judged twice
         starting_before = self._starting.totals(now)[refused[0].launches[-2:][0]] if refused else 0
         doubtful = [record for record in records if _may_be_poison_too(record, launch, explained, starting_before)]
         self.excuse(explained, refused + doubtful)

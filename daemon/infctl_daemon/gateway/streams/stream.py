@@ -93,13 +93,13 @@ class Stream:
         "journal",
         "last_token_at",
         "matched",
-        "moved_as_suspect",
         "note",
         "placement",
         "preparation",
         "regenerated_from",
         "replayed",
         "shows_meta",
+        "stalls",
         "started_ms",
         "subscribers",
         "target_group",
@@ -140,7 +140,7 @@ class Stream:
         self.timeout_seconds = state.deadline - context.now()  # its timeout, in seconds
         self.target_group = ""  # the target group of a planned migration
         self.first_choice: Stream | None = None  # of the same prompt, if this is a later one
-        self.moved_as_suspect = False  # it left a stall that it may have caused
+        self.stalls: tuple[str, ...] = ()  # the launches whose stalls it may have caused
         self.tokens: list[int] = []
         self.crc = 0
         self.attempt: LiveAttempt | None = None
