@@ -188,7 +188,8 @@ class Promise:
 
 def stays_on_slow_worker(cell: Cell) -> bool:
     """Return whether the request stays on its slow worker, because it may be the cause, or cannot be replayed."""
-    return cell.fault is Fault.CRAWL and (cell.moment not in _BEGUN or cell.kind.contract == "none")
+    is_decoding = cell.moment in (Moment.MID_STREAM, Moment.LAST_TOKEN)
+    return cell.fault is Fault.CRAWL and (not is_decoding or cell.kind.contract == "none")
 
 
 def promised(cell: Cell) -> Promise:

@@ -26,13 +26,13 @@ def hang_on_poison() -> None:
     before_exception(lambda: time.sleep(DAY_SECONDS))
 
 
-def hang_in_next_prefill(min_tokens: int) -> None:
-    """One rank hangs by chance, when it takes in a prompt of that length."""
+def hang_in_next_prefill(min_tokens: int, seconds: float = DAY_SECONDS) -> None:
+    """One rank stalls by chance, when it takes in a prompt of that length."""
     check_poison = AttentionRank._check_poison
 
     def hang_once(rank, request) -> None:
         if len(request.ids) >= min_tokens:
             AttentionRank._check_poison = check_poison
-            time.sleep(DAY_SECONDS)
+            time.sleep(seconds)
 
     AttentionRank._check_poison = hang_once

@@ -27,8 +27,8 @@ def find_shortages(exchange: Exchange, timeline: Timeline) -> list[Span]:
 def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Span]:
     """Return the times in which a fault kept this request from its next event."""
     obstacles = find_outages(exchange, pause, timeline)
-    # A request without a token may have caused the stall, so it stays, like one that cannot move.
-    if not exchange.can_continue or pause.start < exchange.first_token_at:
+    # A request with at most one token may have caused the stall, so it stays, like one that cannot move.
+    if not exchange.can_continue or pause.start <= exchange.first_token_at:
         obstacles += [fault for fault in timeline.find(STALLS, pause) if fault.has_hit(exchange.pool)]
     obstacles += find_shortages(exchange, timeline)
     obstacles += timeline.find([Kind.OVERLOAD], pause, [exchange.pool])

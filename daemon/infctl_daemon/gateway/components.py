@@ -361,6 +361,7 @@ class Components:
         table.cluster_load.find_crash_limit = load_limits.find_limit
         self.replays = ReplayQueue(context)
         self._failover = Failover(context, self.replays, self._suspects, load_limits)
+        launches.on_faulty_gpu = self._suspects.excuse_faulty_gpus
         self._crash_handling = launches, lease, requests, limits, load_limits
 
     def _make_tracer(self) -> Tracer | None:

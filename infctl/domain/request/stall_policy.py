@@ -8,6 +8,8 @@ next worker too (ADR 43). A request that cannot be moved stays: the worker may w
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from infctl.domain.request.poison import has_just_started
+
 SLOW_PREFILL = 200.0  # tokens a second, assumed for a worker whose rate has not been measured
 SUSPECT_AFTER = 0.1  # of the hang deadline, so 30 s: longer than most compiles, and shorter than clients' timeouts
 UNREACHABLE = 4.0  # stall times for which a silent HTTP server is waited for; with the move, a pause stays below 10 s
@@ -43,7 +45,7 @@ class Affected:
     """A request on the stalled worker. `tokens`: how many this worker has decoded. `age`: seconds since its dispatch.
 
     `prefill`: estimated seconds to prefill its context. `compiles`: it uses a feature that engines compile on first
-    use. `has_hung_another`: another worker stalled on it, and has not recovered.
+    use. `is_repeat`: another worker has crashed under it, or stalled and not recovered.
     """
 
     tokens: int
@@ -51,12 +53,12 @@ class Affected:
     prefill: float
     compiles: bool = False
     movable: bool = True
-    has_hung_another: bool = False
+    is_repeat: bool = False
 
     @property
     def is_starting(self) -> bool:
-        """The first decode steps compile too, and they follow the first token."""
-        return self.tokens <= (2 if self.compiles else 0)
+        """The first decode step may compile too, so it says nothing about the second."""
+        return has_just_started(self.tokens - 1 if self.compiles else self.tokens)
 
     def is_ordinary(self, stall: Stall) -> bool:
         return not self.compiles and self.prefill < stall.limit
@@ -76,7 +78,7 @@ def decide(stall: Stall, request: Affected) -> Action:
     unreachable = stall.unreachable >= stall.limit * (1.0 if request.is_ordinary(stall) else UNREACHABLE)
     if not request.is_starting and unreachable:
         return move
-    if not request.is_starting and not request.has_hung_another:
+    if not request.is_starting and not request.is_repeat:
         # a long context waits for a prefill that should end sooner than its own replay would
         return move if stall.seconds >= min(request.prefill, stall.step) else Action.STAY
     # just ahead of the daemon's kill, which would move it to the next worker
@@ -84,4 +86,4 @@ def decide(stall: Stall, request: Affected) -> Action:
         return Action.FAIL
     if not unreachable:
         return Action.SUSPECT if stall.seconds >= SUSPECT_AFTER * stall.hang else Action.HOLD
-    return Action.MOVE_ONCE if request.movable and not request.has_hung_another else Action.STAY
+    return Action.MOVE_ONCE if request.movable and not request.is_repeat else Action.STAY

@@ -5,8 +5,11 @@ Values that change with every sample (temperature, memory, counters) are read fr
 
 import msgspec
 
+from infctl.domain.gpu.types import FaultClass
 from infctl.store.codec import Record
 from infctl.store.records.slo import SloPolicy
+
+_HOLDING_CLASSES = {fault_class for fault_class in FaultClass if fault_class.holds}
 
 
 class FindingRecord(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):
@@ -50,6 +53,12 @@ class GpuRecord(msgspec.Struct, frozen=True, kw_only=True):
     since: str = ""
     default_rank: int | None = None
     occupied: str = ""  # what else holds so much of its memory that no group can start on it
+
+    @property
+    def is_faulty(self) -> bool:
+        """Whether a finding holds it. One that is only a suspect may yet pass its check."""
+        findings = (finding for finding in self.findings if finding.settled and finding.key != "suspect")
+        return any(finding.fault_class in _HOLDING_CLASSES for finding in findings)
 
 
 class XidRule(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):

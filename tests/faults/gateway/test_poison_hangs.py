@@ -63,7 +63,7 @@ async def test_retries_of_an_impatient_client_spare_the_last_group_and_are_refus
 async def test_stream_that_hangs_engines_late_in_its_answer_is_bounded(tmp_path):
     hang_on_poison()
     async with running_groups(tmp_path, "abc", "--sim-poison-after=50") as cluster:
-        for error_type, hangs in (("unavailable", 2), ("poison", 4), ("poison", 4)):
+        for error_type, hangs in (("unavailable", 2), ("unavailable", 3), ("poison", 4), ("poison", 4)):
             assert (await watch(cluster.url, body([5, POISON, 6], 1000), timeout=200)).error["type"] == error_type
             assert len(await list_hung_groups(cluster, "abc")) == hangs
 
@@ -92,3 +92,41 @@ async def test_long_step_that_ends_leaves_no_suspect(tmp_path):
         assert "stream.suspected" in cluster.log("gateway")
         assert not (await cluster.store.range(cluster.keys.poison_requests)).kvs
         assert (await stream).error is None
+
+
+async def test_slow_request_whose_client_gives_up_is_never_refused(tmp_path):
+    """Each step ends after its client has left, so the gateway has no stream on the engine when that recovers."""
+    async with running_groups(tmp_path, "ab") as cluster:
+        request = body([20] * 100)
+        for _ in range(2):
+            hang_in_next_prefill(100, seconds=15)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(watch(cluster.url, request), 10)
+            await asyncio.sleep(15)
+        assert (await watch(cluster.url, request)).error is None
+
+
+async def test_stream_that_left_a_stall_which_ended_also_leaves_a_hang(tmp_path):
+    """Its first engine has been killed meanwhile, which does not make that stall a hang."""
+    async with running_groups(tmp_path, "ab") as cluster:
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, body(tokens=800), seen, group="a", timeout=200))
+        await until(lambda: len(seen.ids) > 5, 30, "it decodes")
+        hang_in_next_prefill(100, seconds=6)
+        await watch(cluster.url, body([20] * 100, 2), group="a")
+        await asyncio.sleep(10)
+        (await cluster.rank("a", 0)).kill()
+        await asyncio.sleep(5)
+        await cluster.healthy("a", "b")
+        hang_in_next_prefill(100)
+        await watch(cluster.url, body([21] * 100, 2), group="b", timeout=200)
+        assert (await stream).error is None
+
+
+async def test_retry_of_a_stream_that_hung_two_engines_hangs_only_one_more(tmp_path):
+    hang_on_poison()
+    async with running_groups(tmp_path, "abcd", "--sim-poison-after=50") as cluster:
+        for _ in range(3):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(watch(cluster.url, body([5, POISON, 6], 1000)), 20)
+        assert len(await list_hung_groups(cluster, "abcd")) == 3

@@ -1,11 +1,14 @@
 """On a GPU, a bad request ends its engine with an Xid. That counts against the request, unless the GPU is at fault."""
 
 import asyncio
+import sys
 
 import pytest
 
+from infctl.domain.gpu.findings.app_rules import BURST_SECONDS
 from tests.faults.gateway.test_poison import BAD_REQUEST, SIM, send_with_retries
-from tests.simulation.gpus import Gpus
+from tests.simulation.gpus import CHECK_SECONDS, MMU_FAULT, Gpus
+from tests.simulation.poison import hang_in_next_prefill
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 
@@ -18,11 +21,19 @@ GPU_LOST = 79
 def running_on(gpus, folder, *sim):
     flags = "--config", str(gpus.write_config("n1"))
     sim = (*SIM, "--sim-load-seconds=20", *sim)
-    return running(folder, tp=1, sim=sim, gpus={"a": [0], "b": [1]}, daemon=flags, pool={"launchWaitSeconds": 200})
+    return running(
+        folder,
+        tp=1,
+        sim=sim,
+        gpus={"a": [0], "b": [1]},
+        daemon=flags,
+        python=sys.executable,
+        pool={"launchWaitSeconds": 200},
+    )
 
 
-@pytest.mark.parametrize(("exit_seconds", "cause"), [(0, "process-exited"), (5, "xid")])
-async def test_request_that_faults_on_a_gpu_spares_the_last_group_and_is_refused(tmp_path, exit_seconds, cause):
+@pytest.mark.parametrize("exit_seconds", [0, 5])
+async def test_request_that_faults_on_a_gpu_spares_the_last_group_and_is_refused(tmp_path, exit_seconds):
     """The daemon may see the rank's exit first, or kill it for the Xid."""
     gpus = Gpus(tmp_path, per_host=2)
     gpus.log_poison(exit_seconds)
@@ -34,17 +45,39 @@ async def test_request_that_faults_on_a_gpu_spares_the_last_group_and_is_refused
         await bystander
         assert (seen.error, len(seen.ids)) == (None, 200)
         await cluster.healthy("a", "b")
-        assert [(fault.group, fault.reason) for fault in await cluster.faults()] == [("a", cause)] * 2
+        assert [fault.group for fault in await cluster.faults()] == ["a", "a"]
 
 
-@pytest.mark.parametrize("xid", [CONTAINED_MEMORY_ERROR, GPU_LOST])
-async def test_hardware_fault_is_not_blamed_on_a_prefill(tmp_path, xid):
+@pytest.mark.parametrize(
+    ("xids", "stall_seconds"),
+    [([CONTAINED_MEMORY_ERROR], 1), ([CONTAINED_MEMORY_ERROR], 35), ([GPU_LOST], 35), ([MMU_FAULT, GPU_LOST], 1)],
+)
+async def test_hardware_fault_is_not_blamed_on_a_prefill(tmp_path, xids, stall_seconds):
+    """After the longer stall, the request is a suspect already."""
     gpus = Gpus(tmp_path, per_host=2)
-    async with running_on(gpus, tmp_path, "--sim-prefill-rate=10") as cluster:
-        request = asyncio.create_task(watch(cluster.url, body([20] * 30, 10), group="a"))
-        await asyncio.sleep(1)
-        gpus.log_fault("n1", (await cluster.rank("a", 0)).pid, xid)
-        seen = await request
+    async with running_on(gpus, tmp_path) as cluster:
+        hang_in_next_prefill(100)
+        request = asyncio.create_task(watch(cluster.url, body([20] * 100, 10), group="a", timeout=200))
+        await asyncio.sleep(stall_seconds)
+        rank = await cluster.rank("a", 0)
+        for xid in xids:
+            gpus.log_fault("n1", rank.pid, xid)
+        seen = await asyncio.wait_for(request, 10)
         assert (seen.error, len(seen.ids)) == (None, 10)
         assert len(await cluster.faults()) == 1
         assert not (await cluster.store.range(cluster.keys.poison_requests)).kvs
+
+
+async def test_gpu_that_fails_its_check_ends_the_refusal_of_a_request(tmp_path):
+    """The check follows the second fault."""
+    gpus = Gpus(tmp_path, per_host=2)
+    async with running_on(gpus, tmp_path, "--sim-prefill-rate=10") as cluster:
+        gpus.faulty.add("n1")
+        request = body([20] * 30, 10)
+        for error_type, seconds in (("unavailable", BURST_SECONDS), ("poison", 2 * CHECK_SECONDS)):
+            answer = asyncio.create_task(watch(cluster.url, request, group="a"))
+            await asyncio.sleep(1)
+            gpus.log_fault("n1", (await cluster.rank("a", 0)).pid)
+            assert (await answer).error["type"] == error_type
+            await asyncio.sleep(seconds)
+        assert (await watch(cluster.url, request)).error is None

@@ -65,14 +65,16 @@ class FailureDetector(StreamObserver):
         table = self.table
         self._rejected_by: dict[Stream, str] = {}  # the launch, until a second one has answered
         self.prefills = PendingPrefill(self.migrator.queue.pending_prefill)
-        self.quarantine = Quarantine(context, table, self.breakers, self.records, self._poll_heartbeat)
+        self.quarantine = Quarantine(
+            context, table, self.breakers, self.records, self._poll_heartbeat, self._on_recovered
+        )
         self.stalls = StallDetector(
             context,
             self._poll_heartbeat,
             self._on_stall,
             self.last_seen.frame_at,
             table.speeds.needs_sample,
-            self._on_woken,
+            self.migrator.on_woken,
         )
         suspects = self.failover.suspects
         self._handler = StallHandler(
@@ -194,9 +196,8 @@ class FailureDetector(StreamObserver):
         self.quarantine.frozen(launch, why)
         self._handler.handle(launch, why, seconds, unreachable)
 
-    def _on_woken(self, launch: str) -> None:
+    def _on_recovered(self, launch: str) -> None:
         self._handler.excuse(launch)
-        self.migrator.on_woken(launch)
 
     async def _poll_heartbeat(self, launch: str, timeout: float) -> float | None:
         """Return the newest scheduler timestamp (by the launch's clock), or None on a timeout. Raises OwnTrouble."""

@@ -36,12 +36,14 @@ class Quarantine:
         breakers: CircuitBreakers,
         records: RecordPublisher,
         heartbeat: Callable[[str, float], Awaitable[float | None]],
+        on_recovered: Callable[[str], None] = lambda launch: None,
     ) -> None:
         self._context = context
         self._table = table
         self._breakers = breakers
         self._records = records
         self._heartbeat = heartbeat
+        self._on_recovered = on_recovered
         self._network = PartitionDetector()
         self._unreported: set[str] = set()  # just quarantined, not yet reported
 
@@ -137,4 +139,5 @@ class Quarantine:
             second_heartbeat = await self._poll(launch)
             if second_heartbeat is not None and second_heartbeat != first_heartbeat:
                 self._table.release(launch, why)
+                self._on_recovered(launch)
                 return

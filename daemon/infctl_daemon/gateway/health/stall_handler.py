@@ -73,8 +73,9 @@ class StallHandler:
         if self._table.record(launch) is None or self._table.fault_of(launch) is not None:
             return
         self._suspects.excuse([launch])
-        for stream in self._registry.streams_on(launch):
-            stream.stalls = tuple(other for other in stream.stalls if other != launch)
+        for stream in self._registry.streams.values():
+            if launch in stream.stalls:
+                stream.stalls = tuple(other for other in stream.stalls if other != launch)
 
     def _handle_attempts(self, launch: str, why: str, stall: Stall) -> list[Stream]:
         """Return the streams that must fail."""
@@ -84,7 +85,8 @@ class StallHandler:
             if (attempt := stream.attempt) is None:
                 continue
             request = self._describe_request(stream, launch, stream.state.committed - attempt.base + unsent[stream])
-            action = self._decide(stream, launch, stall, request)
+            action = decide(stall, request)
+            self._blame(stream, launch, stall, request, action)
             if action is Action.FAIL:
                 failing.append(stream)
             elif stall.seconds >= stall.hang:
@@ -100,9 +102,10 @@ class StallHandler:
         for preparation, request in self._migrator.queue.list_slices(launch):
             stream = preparation.stream
             age = self._context.now() - request.sent_at
-            has_hung_another = bool(self._list_other_hangs(stream, launch))
-            affected = Affected(tokens=0, age=age, prefill=0.0, has_hung_another=has_hung_another)  # a slice is short
-            action = self._decide(stream, launch, stall, affected)
+            is_repeat = self._is_repeat(stream, launch)
+            affected = Affected(tokens=0, age=age, prefill=0.0, is_repeat=is_repeat)  # a slice is short
+            action = decide(stall, affected)
+            self._blame(stream, launch, stall, affected, action)
             request.is_likely_cause = action in (Action.HOLD, Action.SUSPECT, Action.FAIL)
             if action is Action.FAIL:
                 failing.append(stream)
@@ -120,7 +123,7 @@ class StallHandler:
             prefill=(job.prompt_tokens + state.committed) / prefill_rate,
             compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),
             movable=(is_movable(state) or state.restartable) and state.migrations < state.migration_limit,
-            has_hung_another=bool(self._list_other_hangs(stream, launch)),
+            is_repeat=self._is_repeat(stream, launch),
         )
 
     def _list_other_hangs(self, stream: Stream, launch: str) -> list[str]:
@@ -128,9 +131,12 @@ class StallHandler:
         others = (other for other in stream.stalls if other != launch)
         return [other for other in others if self._table.may_be_busy(other) or self._table.record(other) is None]
 
-    def _decide(self, stream: Stream, launch: str, stall: Stall, request: Affected) -> Action:
-        """Also note what the stall says about the stream. Its client may time out, and send it to the next worker."""
-        action = decide(stall, request)
+    def _is_repeat(self, stream: Stream, launch: str) -> bool:
+        other_crashes = set(self._suspects.crashes.get(stream, ())) - {launch}
+        return bool(other_crashes or self._list_other_hangs(stream, launch))
+
+    def _blame(self, stream: Stream, launch: str, stall: Stall, request: Affected, action: Action) -> None:
+        """Note what the stall says about the stream. Its client may time out, and send it to the next worker."""
         if may_be_cause(stall, request) and launch not in stream.stalls:
             stream.stalls += (launch,)
         if action in (Action.SUSPECT, Action.FAIL) and launch not in self._suspects.crashes.get(stream, ()):
@@ -139,7 +145,6 @@ class StallHandler:
             for other in self._list_other_hangs(stream, launch):
                 self._suspects.add_crash(stream, other, group, is_starting=False)
             self._suspects.add_crash(stream, launch, group, is_starting=request.is_starting)
-        return action
 
     def _may_move(self, stream: Stream, launch: str, stall: Stall) -> bool:
         """Check that it is not moving yet, that another group is ready, and that others have not kept failing it."""

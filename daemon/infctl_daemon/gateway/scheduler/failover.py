@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from infctl.domain.causes import is_unexplained
+from infctl.domain.causes import Kind, is_unexplained, traits
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import Phase, is_movable
 from infctl.domain.request.poison import has_just_started
@@ -89,6 +89,8 @@ class Failover(StreamObserver):
             self.crash_loads[notice.launch] = len(losses)
             self.suspects.table.publish_soon()
             asyncio.get_running_loop().call_later(PEER_REPORT_WAIT, self._judge_crash, notice, likely_causes)
+        elif traits(notice.reason).kind in (Kind.DEVICE, Kind.MEMBERSHIP):  # this explains a stall before it too
+            self.suspects.excuse([notice.launch])
         self._fail_over(notice, [stream for stream in losses if stream not in likely_causes])
 
     def _judge_crash(self, notice: FaultNotice, likely_causes: dict[Stream, _Loss]) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -17,7 +18,7 @@ from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
 from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank, waits_for_turn
 from infctl.store.record_table import RECORDS, match_key
-from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
+from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, NodeLease, NodeStatus, PoolSpec
 from infctl.store.records.controller import ControllerPause, Leader, PoolStatus
 from infctl.store.records.intents import Hold
 from infctl.store.stamp import now_ms
@@ -49,6 +50,8 @@ class LaunchWatch:
         self.pool_status: dict[str, PoolStatus] = {}
         self.launch_times: dict[str, LaunchTime] = {}
         self.node_leases: dict[str, NodeLease] = {}
+        self.node_status: dict[str, NodeStatus] = {}
+        self.on_faulty_gpu: Callable[[], None] = lambda: None
         self.leaders: dict[str, Leader] = {}
         self.pauses: dict[str, ControllerPause] = {}
         self._unlisted = set(_FOLDERS)
@@ -93,6 +96,10 @@ class LaunchWatch:
         pools = {pool.name for pool in self._table.pools_of(model)}
         roles = [group.role for group in self.groups.values() if group.pool in pools and role in ("", group.role)]
         return len(roles) > len(set(roles))
+
+    def list_groups_on_faulty_gpus(self) -> set[str]:
+        gpus = (gpu for status in self.node_status.values() for gpu in status.gpus)
+        return {group for gpu in gpus if gpu.is_faulty for group in gpu.groups}
 
     def forecast(self, model: str) -> Forecast | None:
         """Return the model's next launch, or None if its requests do not wait."""
@@ -183,3 +190,5 @@ class LaunchWatch:
         if isinstance(status := records.get(name), PoolStatus):
             self._table.known_routes.update(status.routes)
             self._table.longest_context = max(self._table.longest_context, status.context_length)
+        if isinstance(status, NodeStatus) and any(gpu.is_faulty for gpu in status.gpus):
+            self.on_faulty_gpu()

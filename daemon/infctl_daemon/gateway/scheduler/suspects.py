@@ -130,8 +130,15 @@ class Suspects(StreamObserver):
             if record.launches and record.launches[-1] in launches and record not in kept:
                 self.verdicts.delete(record.digest)
 
+    def excuse_faulty_gpus(self) -> None:
+        """A GPU may be found faulty only after the crashes that it has caused."""
+        groups = self.launches.list_groups_on_faulty_gpus()
+        records = (record for record in self.verdicts.records.values() if record.group in groups)
+        self.excuse({launch for record in records for launch in record.launches[-1:]})
+
     def judge(self, launch: str, streams: Sequence[Stream], why: str) -> None:
         """Give these likely causes their errors, or clear them. Other gateways' suspects must be stored by now."""
+        self.excuse_faulty_gpus()
         refused = self.list_refused(launch)
         explained = {crashed for record in refused for crashed in record.launches}
         records = list(self.verdicts.records.values())

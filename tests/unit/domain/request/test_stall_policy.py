@@ -31,11 +31,13 @@ def first_action(request, sent_after=0.0, **stall):
     [
         (RUNNING, [(Action.MOVE, 2)]),
         (replace(RUNNING, movable=False), []),
-        (replace(RUNNING, has_hung_another=True), LIKELY_CAUSE),
+        (replace(RUNNING, is_repeat=True), LIKELY_CAUSE),
         (SHORT, LIKELY_CAUSE),
         (LONG, LIKELY_CAUSE),
         (PENALISED, LIKELY_CAUSE),
-        (replace(PENALISED, tokens=1), LIKELY_CAUSE),
+        (replace(SHORT, tokens=1), LIKELY_CAUSE),
+        (replace(SHORT, tokens=2), [(Action.MOVE, 2)]),
+        (replace(PENALISED, tokens=2), LIKELY_CAUSE),
     ],
 )
 def test_a_request_that_was_there_when_the_stall_began(request_, expected):
@@ -51,8 +53,8 @@ def test_a_request_sent_after_the_stall_began_is_no_suspect():
 def test_an_engine_that_does_not_answer_is_left_soon_and_only_once():
     assert first_action(SHORT, answers=False) == (Action.MOVE_ONCE, 2)
     assert list_actions(LONG, answers=False)[:2] == [(Action.HOLD, 2), (Action.MOVE_ONCE, 8)]
-    assert first_action(replace(SHORT, has_hung_another=True), answers=False) == (Action.FAIL, 298)
-    assert first_action(replace(RUNNING, has_hung_another=True), answers=False) == (Action.MOVE, 2)
+    assert first_action(replace(SHORT, is_repeat=True), answers=False) == (Action.FAIL, 298)
+    assert first_action(replace(RUNNING, is_repeat=True), answers=False) == (Action.MOVE, 2)
 
 
 def test_an_unfit_worker_is_left_at_once():
