@@ -40,9 +40,10 @@ class Gpus:
         simulated.sample_of = self._sample
         canary.run_level2 = self._check
 
-    def write_config(self, host: str) -> Path:
+    def write_config(self, host: str, **settings) -> Path:
         kernel_log = f"/proc/self/fd/{Path(self._logs[host].path).name}"  # simulated processes share their descriptors
-        config = {"apiVersion": "infctl/v1", "kind": "NodeConfig", "gpu": {"watch": "on", "kernelLog": kernel_log}}
+        gpu = {"watch": "on", "kernelLog": kernel_log, **settings}
+        config = {"apiVersion": "infctl/v1", "kind": "NodeConfig", "gpu": gpu}
         path = self._folder / f"{host}.yaml"
         path.write_text(json.dumps(config))
         return path

@@ -81,3 +81,19 @@ async def test_gpu_that_fails_its_check_ends_the_refusal_of_a_request(tmp_path):
             assert (await answer).error["type"] == error_type
             await asyncio.sleep(seconds)
         assert (await watch(cluster.url, request)).error is None
+
+
+@pytest.mark.parametrize("checks", ["off", "auto"])
+async def test_two_faults_do_not_keep_a_gpu_idle_that_cannot_be_checked(tmp_path, checks):
+    """`infctl serve` turns checks off by default, and this group names no interpreter for them."""
+    gpus = Gpus(tmp_path)
+    gpus.log_poison()
+    flags = "--config", str(gpus.write_config("n1", canary=checks))
+    sim = (*SIM, "--sim-load-seconds=20")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, gpus={"a": [0]}, daemon=flags) as cluster:
+        assert (await watch(cluster.url, BAD_REQUEST)).error["retryable"]
+        await asyncio.sleep(BURST_SECONDS + 1)
+        assert (await watch(cluster.url, BAD_REQUEST)).error["type"] == "poison"
+        await asyncio.sleep(40)
+        assert (await watch(cluster.url, body(tokens=4))).error is None
+        assert any("application faults" in event.message for event in await cluster.events("gpu.finding"))

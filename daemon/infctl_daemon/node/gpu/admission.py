@@ -129,10 +129,10 @@ class GpuAdmission:
             if device.gpu.left_alone or occupied(device, self._rules)
         }
         for pci, level in state.canary_asked.items():
-            if not self._checks_enabled:
+            spec = self._group_for(pci)
+            if not self._checks_enabled or (spec is None and self._is_wanted(pci)):
                 self._notify(ev.CanaryEnded(level, (pci,), tried=False))
                 continue
-            spec = self._group_for(pci)
             device = devices.find_device(sample.gpus, pci)
             if spec is None or device is None:
                 continue
@@ -164,6 +164,10 @@ class GpuAdmission:
         sample = self._sources.last
         used = chosen(sample, self._gpu_names(spec), spec.ranks_per_host, self._rules) if sample is not None else []
         return {device.gpu.pci: device.name for device in used}
+
+    def _is_wanted(self, pci: str) -> bool:
+        specs = (spec for spec, _ in self._context.cluster.specs.values())
+        return any(spec.node == self._context.node and pci in self._choose_gpus(spec) for spec in specs)
 
     def _group_for(self, pci: str) -> GroupSpec | None:
         """Return a group whose interpreter can check this GPU, preferably one that is assigned to it."""

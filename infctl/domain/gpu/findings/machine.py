@@ -175,9 +175,9 @@ def _on_canary_ended(transition: Transition, event: ev.CanaryEnded) -> None:
         if event.level >= transition.state.needs_canary.get(pci, 0):
             transition.change(needs_canary=without(transition.state.needs_canary, pci))
         suspect = transition.state.of(pci, "suspect")
-        if suspect is not None and event.level >= 2 and event.tried:
+        if suspect is not None and event.level >= 2:  # application faults alone prove nothing about the hardware
             transition.change(bursts=without(transition.state.bursts, pci))
-            close(transition, suspect, f"the level {event.level} canary passed")
+            close(transition, suspect, f"the level {event.level} canary {'passed' if event.tried else 'cannot run'}")
             transition.change(
                 needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci or v > event.level}
             )
@@ -204,7 +204,7 @@ def _sweep(transition: Transition) -> None:
     for finding in tuple(state.open.values()):
         lifetime = {FaultClass.INFO: HOUR, FaultClass.IGNORE: HOUR, FaultClass.APP: DAY}.get(finding.fault_class)
         if finding.key == "suspect":
-            lifetime = HOUR  # no check could run, and application faults alone prove nothing about the hardware
+            lifetime = HOUR  # no group has come whose interpreter could run its check
         still_applies = (finding.pci, finding.key) in transition.state.bad or finding.blocks_start
         if lifetime is None or still_applies or not finding.settled or state.epoch - finding.last_at < lifetime:
             continue

@@ -545,14 +545,12 @@ def test_faults_of_unknown_processes_stop_no_worker_that_goes_on(has_worker_exit
     assert verdicts == [FaultClass.DRAIN_RESET] * has_worker_exited
 
 
-def test_skipped_canary_keeps_gpu_suspect_for_an_hour() -> None:
+def test_gpu_that_gets_no_check_is_suspect_for_an_hour() -> None:
     script = ready()
     for pid in (11, 31):
         script.xid(31, pid=pid)
         script.advance(1800.0)
     assert script.state.of(A, "suspect") is not None
-    script.feed(ev.CanaryEnded(2, (A,), tried=False))
-    assert script.state.of(A, "suspect") is not None and not script.state.needs_canary
     script.advance(1900.0)
     script.samples(1)
     assert script.state.of(A, "suspect") is None and A in script.state.needs_canary
