@@ -18,7 +18,7 @@ def test_cause_row_matches_its_traits(cause: Cause) -> None:
     cause_traits = traits(cause)
     assert row[3].strip() == str(cause_traits.kind if cause_traits.kind is not Kind.DATA_PATH else "data path")
     assert row[4].strip() == {Recovery.RESTART: "yes", Recovery.CHANGE: "few tries"}.get(cause_traits.recovery, "no")
-    assert row[5].strip() == ("yes" if cause_traits.unexplained else "no")
+    assert row[5].strip() == ("yes" if cause_traits.unexplained or cause in (Cause.XID, Cause.HANG) else "no")
 
 
 def test_every_failure_reason_is_named() -> None:
