@@ -14,7 +14,7 @@ from tests.support.clusters.cluster import running
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 HANG_SECONDS = 70  # more than a slice's timeout
-SLICED_REQUEST = body([20] * 3000 + [POISON])
+SLICED_REQUEST = body([POISON] + [20] * 3000)  # in its first slice
 
 
 def running_groups(folder, groups, *sim):
@@ -33,9 +33,8 @@ async def list_hung_groups(cluster, groups):
 async def test_prompt_that_is_sent_once_hangs_one_engine(tmp_path, request_):
     hang_on_poison()
     async with running_groups(tmp_path, "ab", "--sim-prefill-rate=1000") as cluster:
-        await asyncio.gather(
-            *(watch(cluster.url, body([30] * 2000, 5), group=group) for group in "ab")
-        )  # for the rates
+        for group in "ab":  # a gateway slices nothing until it knows the prefill rate
+            await watch(cluster.url, body([30] * 2000, 5), group=group)
         streams = {group: Seen() for group in "ab"}
         requests = (watch(cluster.url, body(tokens=200), seen, group=group) for group, seen in streams.items())
         bystanders = asyncio.gather(*requests)
