@@ -20,6 +20,7 @@ from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health_events import MAY_BE_BUSY, Reason
 from infctl.domain.group.restart import (
+    Again,
     Failures,
     GiveUp,
     RestartPolicy,
@@ -347,6 +348,11 @@ def _with_failures(group: Group, failures: Failures) -> Group:
     return replace(group, failures=failures.at, vain=failures.vain, own=failures.own, ended=ended)
 
 
+def _judge_end(group: Group) -> Again | GiveUp:
+    was_ready = group.ready_at is not None
+    return verdict(group.policy, _failures_of(group), group.launch, group.end_reason, was_ready=was_ready)
+
+
 def _reset_budget(group: Group) -> Group:
     return replace(_with_failures(group, Failures()), gave_up="")
 
@@ -378,7 +384,7 @@ def _on_poison_found(group: Group, launches: tuple[str, ...], now: float) -> Ste
     excused = _with_failures(group, _failures_of(group).without(set(crashes.values())))
     message = f"a poison request crashed {', '.join(crashes)}, which does not count against the restart budget"
     announcement = ev.Announce("group.excused", group.launch, message)
-    decision = verdict(group.policy, _failures_of(excused), group.launch, group.end_reason)
+    decision = _judge_end(excused)
     if group.phase not in (Phase.BACKOFF, Phase.FAILED) or isinstance(decision, GiveUp):
         return excused, (announcement,)
     _, last_failure_at = group.ended[-1]
@@ -430,7 +436,7 @@ def _settle(group: Group, now: float) -> Step:
         return group, ()
     if not group.wanted:
         return replace(group, phase=Phase.IDLE), (ev.Announce("group.stopped", group.launch, group.end_reason),)
-    match verdict(group.policy, _failures_of(group), group.launch, group.end_reason):
+    match _judge_end(group):
         case GiveUp(why):
             return _fail(group, why)
         case retry:

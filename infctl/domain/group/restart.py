@@ -98,8 +98,10 @@ class GiveUp:
     why: str
 
 
-def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str = "") -> Again | GiveUp:
-    """Decide what to do after `launch` has ended for `reason`."""
+def verdict(
+    policy: RestartPolicy, failures: Failures, launch: str, reason: str = "", *, was_ready: bool = False
+) -> Again | GiveUp:
+    """Decide what to do after `launch` has ended for `reason`. If it `was_ready`, the next is likely to start too."""
     if traits(reason).recovery is Recovery.NEVER:
         return GiveUp("an error that a restart would repeat")
     needing_change = len(failures.vain)
@@ -111,6 +113,9 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
         return GiveUp(_describe(policy, failures.at))
     if gpu_failures > policy.own_attempts:
         return GiveUp(f"{_describe(policy, failures.own)} caused by a GPU")
+    if was_ready:
+        longest_delay = max(policy.first_delay, policy.max_retry)
+        policy = replace(policy, max_delay=min(policy.max_delay, longest_delay))
     return Again(policy.delay(count + gpu_failures, chance(launch)))
 
 

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import re
 import signal
+import time
+from functools import partial
 
 import openai
 import psutil
@@ -156,6 +158,25 @@ async def test_held_gpu_fails_requests(tmp_path):
             await until(cluster.faults, 120, "the launch has ended")
             refused = await watch(cluster.url, body())
     assert "no launch is on its way: group/a cannot start" in refused.error["message"]
+
+
+@pytest.mark.simulated
+async def test_engine_that_crashes_while_it_serves_is_back_as_soon_each_time(tmp_path):
+    """Doubling the delay each time would make the fifth wait 30 s longer than the first."""
+    restart = {"firstDelaySeconds": 2, "maxDelaySeconds": 60}
+    async with running(tmp_path, ["a"], tp=1, restart=restart, pool={"launchWaitSeconds": 300}) as cluster:
+        waits = []
+        for crashes in range(1, 6):
+            (await cluster.tree("a"))[0].send_signal(signal.SIGSEGV)
+            await until(partial(has_crashed, cluster, crashes), 60, "the crash is known")
+            crashed_at = time.monotonic()
+            assert (await watch(cluster.url, body(tokens=2), timeout=100)).error is None
+            waits.append(time.monotonic() - crashed_at)
+        assert max(waits) - waits[0] < 5, waits
+
+
+async def has_crashed(cluster, times):
+    return len(await cluster.faults()) == times
 
 
 @pytest.mark.simulated
