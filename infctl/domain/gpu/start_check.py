@@ -173,7 +173,8 @@ def _describe_known_fault(views: Sequence[GpuView], wanted: Sequence[str]) -> st
 def _why_unhealthy(gpu: GpuSample, view: GpuView | None, fabric: bool, rules: StartRules) -> str:
     if why := broken(gpu):
         return lifted_by(why, WATCH)
-    for finding in view.findings if view else ():
+    findings = view.findings if view else ()
+    for finding in sorted(findings, key=lambda finding: finding.key == "suspect"):  # any other outlasts its check
         if finding.key == "fabric":
             is_blocking = fabric
         else:
@@ -196,6 +197,8 @@ def _describe_finding(finding: Finding) -> str:
     why = f"{finding.key} is open ({finding.fault_class}): {finding.evidence[:160]}"
     if finding.key == "fabric":
         return lifted_by(why, FABRIC)
+    if finding.key == "suspect":
+        return lifted_by(why, CANARY)
     setting = CANARY if finding.key == "canary" else WATCH
     return f"{why} (infctl gpu clear closes it; {setting} in node.yaml turns this check off)"
 

@@ -97,3 +97,27 @@ async def test_two_faults_do_not_keep_a_gpu_idle_that_cannot_be_checked(tmp_path
         await asyncio.sleep(40)
         assert (await watch(cluster.url, body(tokens=4))).error is None
         assert any("application faults" in event.message for event in await cluster.events("gpu.finding"))
+
+
+@pytest.mark.parametrize("is_faulty", [False, True])
+async def test_streams_wait_for_the_check_of_a_suspect_gpu(tmp_path, is_faulty):
+    """They fail only once the GPU has failed it."""
+    gpus = Gpus(tmp_path)
+    gpus.log_poison()
+    options = {"daemon": ("--config", str(gpus.write_config("n1"))), "python": sys.executable, "gpus": {"a": [0]}}
+    sim = (*SIM, "--sim-load-seconds=20")
+    async with running(tmp_path, ("a",), tp=1, sim=sim, pool={"launchWaitSeconds": 300}, **options) as cluster:
+        await watch(cluster.url, BAD_REQUEST)
+        await asyncio.sleep(BURST_SECONDS + 1)
+        if is_faulty:
+            gpus.faulty.add("n1")
+        seen = Seen()
+        bystander = asyncio.create_task(watch(cluster.url, body(tokens=200), seen, timeout=200))
+        await until(lambda: len(seen.ids) > 5, 30, "it decodes")
+        await watch(cluster.url, BAD_REQUEST)
+        await bystander
+        assert any("application faults" in event.message for event in await cluster.events("gpu.finding"))
+        if is_faulty:
+            assert "canary is open" in seen.error["message"]
+        else:
+            assert (seen.error, len(seen.ids)) == (None, 200)
