@@ -220,8 +220,9 @@ def _format_restart_policy(spec: GroupSpec | None) -> str:
     if spec is None:
         return ""
     restart = spec.restart
-    return (f"next launch after {duration(restart.first_delay)} to {duration(restart.max_delay)}; "
-            f"gives up after {restart.attempts} failures within {duration(restart.interval)}")  # fmt: skip
+    delays = f"next launch after {duration(restart.first_delay)} to {duration(restart.max_delay)}"
+    budget = f"{restart.attempts} failures within {duration(restart.interval)}"
+    return f"{delays}; restart budget of {budget}" if restart.retry_failed else f"{delays}; gives up after {budget}"
 
 
 def _add_prefix_cache(ctx: PageContext, page: Page, endpoint: EndpointRecord) -> None:
