@@ -128,7 +128,7 @@ def _judge_group(
         return Prospect.COMING, "has failed, and its rollout will be reverted"
     if (status.phase == Phase.FAILED or keeps_failing) and _is_outdated(records, pool, group):
         return Prospect.COMING, "has failed, and is being replaced"
-    if status.phase == Phase.FAILED:
+    if status.phase == Phase.FAILED and not status.is_retry_promising:
         cause = status.start_error or status.reason
         if status.retry_at:
             return Prospect.NONE, f"has failed ({cause}) and is tried again at {status.retry_at}"

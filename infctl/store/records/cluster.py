@@ -370,6 +370,7 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     launch_hash: str = ""  # of the spec that the launch was started with; "": unknown, or no launch
     kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
     retry_at: str = ""  # when a failed group is tried again; "" if it is not
+    is_retry_promising: bool = False  # its last launch became ready, and nothing holds up that try
     kv_use: str = ""  # a `KvUse`; "": unknown, or the launch has no KV store
     kv_store_tokens: int = 0  # how many fit into that store; 0: unknown
     standby: StandbyStatus | None = None

@@ -106,8 +106,15 @@ async def test_wait_and_queue_are_bounded(tmp_path):
 
 
 @pytest.mark.simulated
-async def test_failed_group_fails_requests(tmp_path):
-    async with one_group(tmp_path, attempts=0) as cluster:
+@pytest.mark.parametrize("obstacle", ["no retry", "cordon", "failed start"])
+async def test_failed_group_fails_requests(tmp_path, obstacle):
+    broken = tmp_path / "broken"
+    sim = "--sim-fail-start-if", str(broken)
+    async with one_group(tmp_path, *sim, attempts=0, retry_failed=obstacle != "no retry") as cluster:
+        if obstacle == "cordon":
+            assert (await cluster.cli("cordon", "node/n1"))[0] == 0
+        elif obstacle == "failed start":
+            broken.touch()
         streams = await start_streams(cluster, 1, 1000)
         await kill_engine(cluster)
         assert "no launch is on its way: group/a has failed" in (await streams)[0].error["message"]
@@ -161,18 +168,19 @@ async def test_held_gpu_fails_requests(tmp_path):
 
 
 @pytest.mark.simulated
-async def test_engine_that_crashes_while_it_serves_is_back_as_soon_each_time(tmp_path):
-    """Doubling the delay each time would make the fifth wait 30 s longer than the first."""
+async def test_engine_that_keeps_crashing_while_it_serves_is_back_as_soon_each_time(tmp_path):
+    """Doubling the delay would make the fifth wait 30 s longer than the first. The sixth crash fails the group."""
     restart = {"firstDelaySeconds": 2, "maxDelaySeconds": 60}
     async with running(tmp_path, ["a"], tp=1, restart=restart, pool={"launchWaitSeconds": 300}) as cluster:
         waits = []
-        for crashes in range(1, 6):
+        for crashes in range(1, 8):
             (await cluster.tree("a"))[0].send_signal(signal.SIGSEGV)
             await until(partial(has_crashed, cluster, crashes), 60, "the crash is known")
             crashed_at = time.monotonic()
             assert (await watch(cluster.url, body(tokens=2), timeout=100)).error is None
             waits.append(time.monotonic() - crashed_at)
         assert max(waits) - waits[0] < 5, waits
+        assert await cluster.events("group.failed")
 
 
 async def has_crashed(cluster, times):

@@ -24,6 +24,7 @@ async def one_group(
     groups=("a",),
     wait=300,
     attempts=5,
+    retry_failed=True,
     delay=0.2,
     limits=None,
     keep_alive=1,
@@ -36,6 +37,7 @@ async def one_group(
     settings = {"apiVersion": "infctl/v1", "kind": "GatewayConfig", "keepAliveSeconds": keep_alive, "limits": limits}
     settings["admission"] = admission or {}
     config.write_text(json.dumps(settings))
+    delays = {"firstDelaySeconds": delay, "maxDelaySeconds": delay}
     async with running(
         folder,
         groups,
@@ -43,7 +45,7 @@ async def one_group(
         sim=(*STEADY, *sim),
         gateway=(str(BIN / "infctl-gateway"), "--config", str(config), *gateway_flags),
         pool={"launchWaitSeconds": wait},
-        restart={"firstDelaySeconds": delay, "maxDelaySeconds": delay, "attempts": attempts},
+        restart=delays | {"attempts": attempts, "retryFailed": retry_failed},
         patience=200,
         **spec,
     ) as cluster:

@@ -333,6 +333,7 @@ class GroupLoop:
             conditions=self._conditions.update(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
             retry_at=retry_at,
+            is_retry_promising=bool(retry_at) and state.ready_at is not None and not self._is_start_held(),
             kv_use=launch.kv_use if launch else "",
             kv_store_tokens=launch.kv_store_tokens if launch else 0,
             standby=self.executor.standby.status,
