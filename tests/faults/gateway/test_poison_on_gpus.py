@@ -83,12 +83,26 @@ async def test_gpu_that_fails_its_check_ends_the_refusal_of_a_request(tmp_path):
         assert (await watch(cluster.url, request)).error is None
 
 
-@pytest.mark.parametrize("checks", ["off", "auto"])
-async def test_two_faults_do_not_keep_a_gpu_idle_that_cannot_be_checked(tmp_path, checks):
-    """`infctl serve` turns checks off by default, and this group names no interpreter for them."""
+async def test_two_faults_end_no_further_launch_if_checks_are_off(tmp_path):
+    """That is the default of `infctl serve`."""
     gpus = Gpus(tmp_path)
     gpus.log_poison()
-    flags = "--config", str(gpus.write_config("n1", canary=checks))
+    flags = "--config", str(gpus.write_config("n1", canary="off"))
+    sim = (*SIM, "--sim-load-seconds=20")
+    async with running(tmp_path, tp=1, sim=sim, gpus={"a": [0], "b": [0]}, daemon=flags) as cluster:
+        assert (await watch(cluster.url, BAD_REQUEST, group="a")).error["retryable"]
+        await asyncio.sleep(BURST_SECONDS + 1)
+        assert (await watch(cluster.url, BAD_REQUEST)).error["type"] == "poison"
+        await asyncio.sleep(40)
+        assert [fault.group for fault in await cluster.faults()] == ["a", "a"]
+        assert (await watch(cluster.url, body(tokens=4), group="a")).error is None
+
+
+async def test_two_faults_do_not_keep_a_gpu_idle_that_cannot_be_checked(tmp_path):
+    """This group names no interpreter for the check."""
+    gpus = Gpus(tmp_path)
+    gpus.log_poison()
+    flags = "--config", str(gpus.write_config("n1", canary="auto"))
     sim = (*SIM, "--sim-load-seconds=20")
     async with running(tmp_path, ("a",), tp=1, sim=sim, gpus={"a": [0]}, daemon=flags) as cluster:
         assert (await watch(cluster.url, BAD_REQUEST)).error["retryable"]

@@ -87,7 +87,7 @@ class GpuWatch:
             stored.findings, boot, context.node,
             period=sources.period, serial=stored.serial, needs_canary=stored.needs_canary,
         )  # fmt: skip
-        self.state = replace(self.state, gpus=findings_store.restore_gpus(stored, boot))
+        self.state = replace(self.state, gpus=findings_store.restore_gpus(stored, boot), runs_checks=canaries)
         passed = dict(stored.passed) if stored.boot_id == boot else {}
         self.canaries = GpuCanaries(self.feed, context, passed, canary_seconds)
         self._admission = GpuAdmission(

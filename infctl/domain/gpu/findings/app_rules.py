@@ -131,7 +131,7 @@ def note_burst(transition: Transition, line: KernelLine, at: float, replayed: bo
         return
     starts = (*before, at)[-MAX_NAMES:]
     transition.change(bursts=bounded({**transition.state.bursts, pci: starts}, MAX_GPUS))
-    if len(starts) >= 2:
+    if len(starts) >= 2 and transition.state.runs_checks:
         workers = _pids_on(pci, transition.state.workers) - {0} if line.pid is not None else set()
         check = (transition.state.time + SHARED_FAULT_SECONDS, replayed, tuple(sorted(workers)))
         transition.change(suspects=bounded({**transition.state.suspects, pci: check}, MAX_GPUS))

@@ -94,6 +94,7 @@ class Findings:
     reader_up: bool = True
     monitor_up: bool = True
     silent: bool = False
+    runs_checks: bool = True  # without compute checks, nothing could confirm that a GPU is faulty
 
     @property
     def epoch(self) -> float:
