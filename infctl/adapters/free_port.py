@@ -9,7 +9,7 @@ import atexit
 import contextlib
 import random
 import socket
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Collection
 
 from infctl.domain.errors import StartFailed
@@ -19,12 +19,12 @@ LAST = 32767
 # An engine also uses the 299 ports above its own. Node daemons choose theirs below 22000.
 FIXED_ENGINE_PORTS = range(22200, FIRST, 300)
 MAX_RESERVATIONS = 64
-_reservations: OrderedDict[int, socket.socket] = OrderedDict()
+_reservations: deque[socket.socket] = deque()
 
 
 @atexit.register
 def _release() -> None:
-    for reservation in _reservations.values():
+    for reservation in _reservations:
         reservation.close()
 
 
@@ -76,7 +76,7 @@ def _reserve(port: int) -> bool:
     except OSError:
         reservation.close()
         return False
-    _reservations[port] = reservation
+    _reservations.append(reservation)
     if len(_reservations) > MAX_RESERVATIONS:
-        _reservations.popitem(last=False)[1].close()
+        _reservations.popleft().close()
     return True

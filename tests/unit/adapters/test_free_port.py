@@ -54,3 +54,12 @@ def test_fixed_engine_ports_do_not_collide(tmp_path, monkeypatch):
         assigned += wires.ports_of(tmp_path).values()
     assert abs(assigned[0] - assigned[1]) >= ports.STEP
     assert all(ports.LAST < port <= module.FIRST - ports.STEP for port in assigned)
+
+
+def test_port_can_be_reserved_in_two_network_namespaces(monkeypatch) -> None:
+    """A bind that always succeeds stands in for the second one. The first reservation must stay."""
+    port = free_port()
+    with monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "bind", lambda *_: None)
+        assert module._reserve(port)
+    assert not module._reserve(port)
