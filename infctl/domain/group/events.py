@@ -167,7 +167,7 @@ class EndpointChanged:
 
 @dataclass(frozen=True, slots=True)
 class PoisonFound:
-    """A request crashed these launches. Only the recordings of releases up to 0.4.0 have this event."""
+    """A request crashed these launches, so their ends say nothing about their groups."""
 
     launches: tuple[str, ...]
 

@@ -153,7 +153,7 @@ async def test_poison_that_is_sent_once_costs_an_idle_pool_one_engine(tmp_path, 
 @pytest.mark.simulated
 async def test_only_replica_outlasts_three_poison_requests(tmp_path):
     """Their six crashes are more than the restart budget allows. Each try costs one, as it would without infctl."""
-    restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2}
+    restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}
     async with running(tmp_path, ("a",), tp=1, sim=SIM, restart=restart) as cluster:
         for number in range(3):
             for expected, crashes in (("unavailable", 1), ("poison", 2), ("poison", 2)):

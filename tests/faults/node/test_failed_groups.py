@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from infctl.store.records.cluster import GroupStatus, NodeSpec, Restart
+from infctl.store.records.poison import PoisonRecord
 from infctl.store.stamp import ms_of, now_ms
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc.exit_records import MAX_RECORDS
@@ -120,6 +121,19 @@ async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -
         unmounted.rename(cluster.model_path)
         await cluster.ready("g", not_launch=first.launch)
         assert not (await cluster.status("g", phase="ready")).retry_at
+
+
+async def test_poison_verdict_revives_a_group_that_is_not_retried(tmp_path: Path) -> None:
+    async with node_cluster(tmp_path) as cluster:
+        await cluster.apply(cluster.spec(tp=1, restart=Restart(first_delay=0.1, attempts=0, retry_failed=False)))
+        launch = (await cluster.ready()).launch
+        await cluster.status(phase="ready")
+        key = f"{cluster.keys.poison_requests}d"
+        await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,)))  # a mere suspect
+        await killed(cluster.noded.pid("a", "main"))
+        assert not (await cluster.status(phase="failed")).retry_at
+        await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,), is_refused=True))
+        await cluster.ready(not_launch=launch)
 
 
 async def test_retry_waits_while_the_node_is_cordoned(tmp_path: Path) -> None:

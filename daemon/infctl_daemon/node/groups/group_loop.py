@@ -24,8 +24,9 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.base_executor import STUCK
 from infctl_daemon.node.groups.conditions import ConditionTracker
 from infctl_daemon.node.groups.executor import GroupExecutor
+from infctl_daemon.node.groups.poison_lookup import report_poison
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.tasks import cancel_and_wait
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 SLOW_STEP_SECONDS = 0.05
 HELD_RETRY_SECONDS = 15.0  # between looks at what holds up a retry; each one writes the status
@@ -101,6 +102,7 @@ class GroupLoop:
         self.since = now_text()  # when the current phase began
         self._changed = asyncio.Event()
         self.listeners: set[Callable[[], None]] = set()
+        self._lookups = TaskSet()
         self._task: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
@@ -184,9 +186,14 @@ class GroupLoop:
         launch = self.executor.launch
         if state.phase is Phase.IDLE:
             self.executor.forget_verdicts()
-        if state.phase is Phase.ENDING and launch is not None:
+        if state.phase is not Phase.ENDING:
+            return
+        if launch is not None:
             is_budget_spent = len(state.failures) >= state.policy.attempts
             self.executor.first_use.note_end(launch, state.end_reason, is_budget_spent=is_budget_spent)
+        if state.ready_at is not None:
+            self._lookups.cancel()
+            self._lookups.start(report_poison(self._context, lambda: self.state, self.post))
 
     def _count_failed_starts(self) -> None:
         state = self.state
@@ -374,5 +381,5 @@ class GroupLoop:
     async def close(self) -> None:
         """Stop the actor. Engine processes keep running."""
         if self._task is not None:
-            await cancel_and_wait(self._task)
+            await cancel_and_wait(self._task, *self._lookups)
         await self.executor.close()

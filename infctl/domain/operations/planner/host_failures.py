@@ -24,7 +24,7 @@ FIRST_BACKOFF = 300.0
 MAX_BACKOFF = 3600.0
 FORGET_AFTER = 4 * 3600.0
 SHARED_OUTAGE_WAIT = 600.0  # by then the daemons have tried many times where the groups are
-SUSPECT_WAIT = 90.0  # for another try where the group is
+SUSPECT_WAIT = 90.0  # for the verdict on a request, or else another try where the group is
 MAX_REMEMBERED = 100
 MAX_REASON_LENGTH = 500
 
@@ -107,7 +107,7 @@ def find_crashed_by_requests(status: PoolStatus, groups: Sequence[Group], suspec
         is_suspected = suspects > 0 or timers.recall(key, False)
         if is_suspected and group.template_hash == status.stable:
             timers.remember(key, True)
-            if timers.total(("waits for another try", group.name), counts_now=group.phase not in ALIVE) < SUSPECT_WAIT:
+            if timers.total(("waits for a verdict", group.name), counts_now=group.phase not in ALIVE) < SUSPECT_WAIT:
                 excused.add(group.name)
     return excused
 

@@ -1,4 +1,4 @@
-"""The ways back for a failed group: its retry timer and, in old recordings, the verdict that a request crashed it."""
+"""The ways back for a failed group: its retry timer, and the verdict that a request caused its crashes."""
 
 import pytest
 
