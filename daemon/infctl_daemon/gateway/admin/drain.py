@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from infctl.domain.errors import StoreError
 from infctl.domain.operations.intents import CLOSED, Expire, IntentKind, State, judge
-from infctl.ports.store import Compare, KeyValue, Put, Store, WatchEvent
+from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.intent_timer import start_deadline_ms
 from infctl.store.records.gateways import GatewayRecord
@@ -25,7 +25,7 @@ from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import now_ms, now_text, text_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
-from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -74,7 +74,7 @@ class GatewayDrain(StreamObserver):
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(follow(self._store, self._context.keys.intents, self._replace, self._on_events))
+            tasks.create_task(follow(self._store, self._context.keys.intents, self._pending.clear, self._apply))
             while True:
                 await self._wake.wait()
                 with contextlib.suppress(StoreError):  # the next pass tries again
@@ -83,14 +83,9 @@ class GatewayDrain(StreamObserver):
                     self._wake.clear()
                 await asyncio.sleep(POLL_INTERVAL)
 
-    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
-        self._pending.clear()
-        for kv in sorted(kvs, key=lambda kv: kv.create_revision):
-            self._on_key_changed(kv.key, kv.value, kv.lease)
-
-    def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
-        for event in events:
-            self._on_key_changed(event.key, event.value, event.lease)
+    def _apply(self, changes: Changes) -> None:
+        for change in changes:
+            self._on_key_changed(change.key, change.value, change.lease)
 
     def _on_key_changed(self, key: str, value: bytes | None, lease: int) -> None:
         with contextlib.suppress(BadRecord):

@@ -16,7 +16,7 @@ from infctl.domain.operations.intents import CLOSED, FOR_GATEWAYS, Expire, Inten
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import RUNNING, TERMINAL, Phase
 from infctl.ports.request_store import RequestStore
-from infctl.ports.store import Compare, Get, KeyValue, Put, Store, WatchEvent
+from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.intent_timer import start_deadline_ms
 from infctl.store.records.cluster import StreamRecord
@@ -26,7 +26,7 @@ from infctl.store.stream_intents import PREPARE_TIMEOUT_SECONDS
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
-from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
@@ -78,16 +78,11 @@ class StreamIntentRunner:
         self._slots = {str(kind): asyncio.Semaphore(MAX_CONCURRENT) for kind in FOR_GATEWAYS}
 
     async def run(self) -> None:
-        await follow(self._store, self._keys.intents, self._replace, self._on_events)
+        await follow(self._store, self._keys.intents, self._open_intents.clear, self._apply)
 
-    def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
-        for event in events:
-            self._on_key_changed(event.key, event.value)
-
-    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
-        self._open_intents.clear()
-        for kv in kvs:
-            self._on_key_changed(kv.key, kv.value)
+    def _apply(self, changes: Changes) -> None:
+        for change in changes:
+            self._on_key_changed(change.key, change.value)
 
     def _on_key_changed(self, key: str, value: bytes | None) -> None:
         match self._keys.parts(key):

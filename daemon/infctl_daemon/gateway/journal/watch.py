@@ -1,7 +1,7 @@
 """Follows an etcd prefix. After an error it backs off and lists the prefix again."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
 import structlog
@@ -13,14 +13,16 @@ from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY
 
 log = structlog.get_logger()
 
+type Changes = Sequence[KeyValue | WatchEvent]
 
-async def follow(
-    store: Store,
-    prefix: str,
-    replace: Callable[[tuple[KeyValue, ...]], None],
-    on_events: Callable[[tuple[WatchEvent, ...]], None],
-) -> None:
-    """Pass the whole prefix to `replace` and later events to `on_events`, until cancelled."""
+
+async def follow(store: Store, prefix: str, clear: Callable[[], None], apply: Callable[[Changes], None]) -> None:
+    """Pass the prefix's keys, oldest first, and later events to `apply`, until cancelled. `clear` precedes a list."""
+
+    def replace(kvs: Sequence[KeyValue]) -> None:
+        clear()
+        apply(sorted(kvs, key=lambda kv: kv.create_revision))
+
     delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
     while True:
         try:
@@ -33,7 +35,7 @@ async def follow(
                     if isinstance(update, Relist):
                         replace(update.kvs)
                     elif isinstance(update, Events):
-                        on_events(update.events)
+                        apply(update.events)
         except StoreError as error:
             log.debug("store.unavailable", prefix=prefix, why=error.message)
         await asyncio.sleep(next(delays))

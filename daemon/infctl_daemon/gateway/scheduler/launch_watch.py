@@ -14,7 +14,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.request.phases import Phase
 from infctl.domain.routing.selection import NoRoute
-from infctl.ports.store import KeyValue, Store, WatchEvent
+from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank, waits_for_turn
 from infctl.store.record_table import RECORDS, match_key
@@ -23,7 +23,7 @@ from infctl.store.records.controller import ControllerPause, Leader, PoolStatus
 from infctl.store.records.intents import Hold
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
@@ -163,20 +163,18 @@ class LaunchWatch:
         async with asyncio.TaskGroup() as tasks:
             for folder in _FOLDERS:
                 prefix = f"{self._context.keys.root}{folder}/"
-                tasks.create_task(follow(self._store, prefix, partial(self._replace, folder), self._apply_events))
+                tasks.create_task(follow(self._store, prefix, partial(self._clear, folder), self._apply))
 
-    def _replace(self, folder: str, kvs: tuple[KeyValue, ...]) -> None:
+    def _clear(self, folder: str) -> None:
         for _, field, _ in RECORDS[folder]:
             getattr(self, field, {}).clear()
-        for kv in kvs:
-            self._apply(kv.key, kv.value)
         self._unlisted.discard(folder)
 
-    def _apply_events(self, events: tuple[WatchEvent, ...]) -> None:
-        for event in events:
-            self._apply(event.key, event.value)
+    def _apply(self, changes: Changes) -> None:
+        for change in changes:
+            self._apply_record(change.key, change.value)
 
-    def _apply(self, key: str, value: bytes | None) -> None:
+    def _apply_record(self, key: str, value: bytes | None) -> None:
         if (matched := match_key(self._context.keys.parts(key))) is None:
             return
         field, record_type, (name, *_) = matched

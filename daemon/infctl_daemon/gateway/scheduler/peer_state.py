@@ -8,11 +8,11 @@ import structlog
 from infctl.config.host_address import within_reach
 from infctl.domain.routing.peer_load import PeerReport, Recovery, combine_reports
 from infctl.domain.routing.slots import Demand
-from infctl.ports.store import KeyValue, Store, WatchEvent
+from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.conversations import Conversations
@@ -41,7 +41,7 @@ class PeerState:
         self._reports: dict[str, PeerReport] = {}
 
     async def run(self) -> None:
-        await follow(self._store, self._context.keys.gateways, self._replace, self._on_events)
+        await follow(self._store, self._context.keys.gateways, self._clear, self._apply)
 
     def refresh(self) -> None:
         """Recompute the peers' load, and pass it to routing and admission."""
@@ -51,17 +51,14 @@ class PeerState:
         self._table.update_peers(peer_load)
         self._admission.update_peers(peer_load.gateways)
 
-    def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
-        for event in events:
-            self._apply_record(event.key, event.value)
-        self.refresh()
-
-    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
+    def _clear(self) -> None:
         self._reports.clear()
         self._context.sibling_peers.clear()
         self._context.other_peers.clear()
-        for kv in kvs:
-            self._apply_record(kv.key, kv.value)
+
+    def _apply(self, changes: Changes) -> None:
+        for change in changes:
+            self._apply_record(change.key, change.value)
         self.refresh()
 
     def _apply_record(self, key: str, value: bytes | None) -> None:

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from infctl.ports.store import KeyValue, Store, WatchEvent
+from infctl.ports.store import Store, WatchEvent
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.records.poison import CrashVerdict
 from infctl.store.stamp import ms_of, now_ms, now_text, text_of
-from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.journal.writer import JournalWriter
 
 TTL_SECONDS = 3600.0  # outlasts several launches of a large model, and most clients' retries
@@ -51,13 +51,9 @@ class VerdictStore[Verdict: CrashVerdict]:
         self.writer.delete(self.prefix + name, self.lease)
 
     async def run(self) -> None:
-        await follow(self.store, self.prefix, self._replace, self._apply)
+        await follow(self.store, self.prefix, self.records.clear, self._apply)
 
-    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
-        self.records.clear()
-        self._apply(kvs)
-
-    def _apply(self, changes: tuple[KeyValue | WatchEvent, ...]) -> None:
+    def _apply(self, changes: Changes) -> None:
         for change in changes:
             name = change.key.removeprefix(self.prefix)
             self.records.pop(name, None)
