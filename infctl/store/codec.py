@@ -40,6 +40,14 @@ def decode[R: Record](kind: type[R], value: bytes) -> R:
         raise BadRecord(f"{kind.__name__}: {error}") from None
 
 
+def try_decode[R: Record](kind: type[R], value: bytes | None) -> R | None:
+    """Read one record. Return None if the value is missing or bad."""
+    try:
+        return decode(kind, value) if value else None
+    except BadRecord:
+        return None
+
+
 @dataclass(frozen=True, slots=True)
 class Stored[R: Record]:
     """A record together with the fields that this version does not know."""

@@ -12,7 +12,7 @@ import msgspec
 
 from infctl.domain.errors import StoreError, StoreUnavailable
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put
-from infctl.store.codec import BadRecord, Record, decode, encode
+from infctl.store.codec import Record, encode, try_decode
 from infctl.store.fault_notice import withdrawal_ops
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, LaunchRecord
@@ -228,6 +228,4 @@ def _is_running(state: GroupState) -> bool:
 
 
 def _decode[R: Record](kind: type[R], kv: KeyValue | None) -> R | None:
-    with contextlib.suppress(BadRecord):
-        return decode(kind, kv.value) if kv else None
-    return None
+    return try_decode(kind, kv.value) if kv else None

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from infctl.client.api.daemon import DaemonApi, LaunchInfo
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
 from infctl.ports.store import Store
-from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.codec import Record, try_decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import Generation, GroupSpec, GroupStatus, LaunchPlan, LaunchRecord, NodeLease
 from infctl.view.kinds import nearest
@@ -112,7 +112,4 @@ def summarize_launch(info: LaunchInfo) -> str:
 
 async def _read[R: Record](store: Store, key: str, kind: type[R]) -> R | None:
     kv = await store.get(key)
-    try:
-        return decode(kind, kv.value) if kv else None
-    except BadRecord:
-        return None
+    return try_decode(kind, kv.value) if kv else None

@@ -19,7 +19,7 @@ from itertools import pairwise
 from infctl.domain.errors import StoreError
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Put, Relation, Target
-from infctl.store.codec import BadRecord, Record, decode, encode
+from infctl.store.codec import BadRecord, Record, decode, encode, try_decode
 from infctl.store.keys import Keys
 from infctl.store.records.streams import Charge, PromptRecord, ResponseRecord, SplitRecord
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded, StorageBudget
@@ -62,13 +62,13 @@ class BlockStore:
 
     async def load[R: Record](self, kind: type[R], value: bytes) -> R:
         """Decode a record, whether it is whole or split. Also raises BadRecord."""
-        if (record := _decode_split(value)) is None:
+        if (record := try_decode(SplitRecord, value)) is None:
             return decode(kind, value)
         return await asyncio.to_thread(join, kind, await self._read_content(record))
 
     async def renew(self, stored: KeyValue, ttl: float) -> None:
         """Keep a record's blocks for at least `ttl` more seconds, unless one is lost."""
-        if (record := _decode_split(stored.value)) is not None:
+        if (record := try_decode(SplitRecord, stored.value)) is not None:
             content = await self._read_content(record)
             if all(content.blocks.values()):
                 await self._put_fields(stored.key, content, ttl, started=True)
@@ -77,14 +77,14 @@ class BlockStore:
         """Return whether a record is stored with its blocks. The link to it is the last write of each field."""
         if (stored := await self.store.get(key)) is None:
             return False
-        if (record := _decode_split(stored.value)) is None:
+        if (record := try_decode(SplitRecord, stored.value)) is None:
             return True
         located = (self._locate(key, record.principal, digests) for digests in record.blocks.values())
         return all(await self._read([Get(links[-1]) for _, links in located]))
 
     async def release(self, key: str, value: bytes) -> None:
         """Delete the blocks that only this record needs."""
-        if (record := _decode_split(value)) is None:
+        if (record := try_decode(SplitRecord, value)) is None:
             return
         for digests in record.blocks.values():
             for _ in range(MAX_TRIES):
@@ -205,9 +205,3 @@ def read_charge(stored: KeyValue | None) -> Charge:
         with contextlib.suppress(BadRecord):
             return decode(Charge, stored.value)
     return Charge(size=0, expires_at=0)
-
-
-def _decode_split(value: bytes) -> SplitRecord | None:
-    with contextlib.suppress(BadRecord):
-        return decode(SplitRecord, value)
-    return None

@@ -1,7 +1,7 @@
 """Works out from the keys under `groups/` and `intents/` which nodes each group and intent concerns."""
 
 from infctl.domain.operations.intents import CLOSED, FOR_DAEMONS
-from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.codec import BadRecord, decode, try_decode
 from infctl.store.records.cluster import GroupSpec, LaunchPlan, LaunchRecord
 from infctl.store.records.intents import Hold, Intent, IntentStatus
 
@@ -40,10 +40,10 @@ class Assignments:
             case ("intents", name) if value is None:
                 self.intents.pop(name, None)
                 self._closed_by.pop(name, None)
-            case ("intents", name) if (intent := _try_decode(Intent, value)) and intent.kind in FOR_DAEMONS:
+            case ("intents", name) if (intent := try_decode(Intent, value)) and intent.kind in FOR_DAEMONS:
                 self.intents[name] = intent
             case ("intents", name, "status", node):
-                status = _try_decode(IntentStatus, value)
+                status = try_decode(IntentStatus, value)
                 if status and status.state in CLOSED and name in self.intents:
                     self._closed_by.setdefault(name, set()).add(node)
 
@@ -52,18 +52,18 @@ class Assignments:
         values = self.groups.get(group, {})
         nodes = set[str]()
         for parts, value in values.items():
-            launch = _try_decode(LaunchRecord, values.get(parts[:-1]))
+            launch = try_decode(LaunchRecord, values.get(parts[:-1]))
             has_ended = launch is not None and bool(launch.ended_at)
             spec = spec_in(parts, value)
             if spec is not None and not has_ended:
                 nodes.update(host.node for host in spec.placement)
-        if (hold := _try_decode(Hold, values.get(("groups", group, "hold")))) and hold.by.startswith("node/"):
+        if (hold := try_decode(Hold, values.get(("groups", group, "hold")))) and hold.by.startswith("node/"):
             nodes.add(hold.by.removeprefix("node/"))
         return nodes
 
     def list_draining(self) -> list[str]:
         """Return the groups that an unfinished drain holds."""
-        holds = (_try_decode(Hold, values.get(("groups", group, "hold"))) for group, values in self.groups.items())
+        holds = (try_decode(Hold, values.get(("groups", group, "hold"))) for group, values in self.groups.items())
         return [hold.group for hold in holds if hold and hold.state == "draining"]
 
     def concerns(self, group: str, node: str) -> bool:
@@ -95,11 +95,4 @@ class Assignments:
         return node not in closed_by if self.intents[name].executors else not closed_by
 
     def _spec_of(self, group: str) -> GroupSpec | None:
-        return _try_decode(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))
-
-
-def _try_decode[R: Record](kind: type[R], value: bytes | None) -> R | None:
-    try:
-        return decode(kind, value) if value is not None else None
-    except BadRecord:
-        return None
+        return try_decode(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))

@@ -9,7 +9,7 @@ from infctl.domain.backoff import backoff
 from infctl.domain.errors import StoreError
 from infctl.domain.group.events import PoisonFound
 from infctl.domain.group.state import Group
-from infctl.store.codec import BadRecord, decode
+from infctl.store.codec import try_decode
 from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.node.context import NodeContext
 
@@ -25,7 +25,6 @@ async def report_poison(context: NodeContext, state: Callable[[], Group], post: 
         await asyncio.sleep(next(delays))
         with contextlib.suppress(StoreError):
             for kv in (await context.store.range(context.keys.poison_requests)).kvs:
-                with contextlib.suppress(BadRecord):
-                    record = decode(PoisonRecord, kv.value)
-                    if record.is_refused and any(launch in record.launches for launch, _ in state().ended):
-                        post(PoisonFound(record.launches))
+                record = try_decode(PoisonRecord, kv.value)
+                if record and record.is_refused and any(launch in record.launches for launch, _ in state().ended):
+                    post(PoisonFound(record.launches))

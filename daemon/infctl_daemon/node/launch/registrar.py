@@ -15,7 +15,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
 from infctl.ports.store import Get
-from infctl.store.codec import BadRecord, decode
+from infctl.store.codec import BadRecord, decode, try_decode
 from infctl.store.pool_revisions import pool_for_revision
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, PoolSpec, Secret
 from infctl.store.records.controller import PoolStatus
@@ -122,10 +122,7 @@ class Registrar:
     async def _read_pool_status(self, pool: str) -> PoolStatus | None:
         """Read the pool's revisions. The status changes with every replica, so nodes do not watch it."""
         kv = await self._context.store.get(self._context.keys.pool_status(pool))
-        try:
-            return decode(PoolStatus, kv.value) if kv else None
-        except BadRecord:
-            return None  # an unreadable status must not keep the pool's replicas down
+        return try_decode(PoolStatus, kv.value) if kv else None  # a bad status must not keep the pool's replicas down
 
     async def claim_generation(self, name: str, current: Launch | None, above: int) -> GroupEvent:
         """Claim the next generation for the running launch; `current` is its local state."""
