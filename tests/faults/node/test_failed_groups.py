@@ -136,6 +136,19 @@ async def test_poison_verdict_revives_a_group_that_is_not_retried(tmp_path: Path
         await cluster.ready(not_launch=launch)
 
 
+async def test_failed_group_backs_off_to_a_long_first_delay(tmp_path: Path) -> None:
+    broken = tmp_path / "broken"
+    restart = Restart(first_delay=60.0, attempts=0)
+    async with node_cluster(tmp_path) as cluster:
+        await cluster.apply(cluster.spec(tp=1, restart=restart, engine_args=["--sim-fail-start-if", str(broken)]))
+        await cluster.ready()
+        first = await cluster.status(phase="ready")
+        broken.touch()
+        await killed(cluster.noded.pid("a", "main"))
+        await asyncio.sleep(190)
+        assert (await cluster.status()).generation - first.generation == 4  # after 15, 30, 60 and 60 s
+
+
 async def test_retry_waits_while_the_node_is_cordoned(tmp_path: Path) -> None:
     async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec(tp=1, restart=Restart(attempts=0)))

@@ -45,7 +45,7 @@ def restart_policy(spec: GroupSpec) -> RestartPolicy:
         kill_deadline=spec.drain.kill_grace,
         count_in_a_row=True,
         retry_failed=restart.retry_failed,
-        max_retry=MAX_SERVED_RETRY,
+        max_retry=max(MAX_SERVED_RETRY, restart.first_delay),
     )
 
 
