@@ -1,10 +1,13 @@
 """No replay, drain or half of a pair carries a request that crashes engines from one to the next."""
 
 import asyncio
+import contextlib
+import signal
 
+import psutil
 import pytest
 
-from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM
+from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, wait_for_crashes
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 
@@ -56,6 +59,30 @@ async def test_poison_costs_one_prefill_group_although_its_decode_group_aborts_a
         assert "was not sent again" in (await watch(cluster.url, BAD_REQUEST)).error["message"]
         await asyncio.sleep(3)
         assert await count_crashes(cluster) == 1
+
+
+async def test_request_is_blamed_although_its_client_leaves_while_the_prefill_group_dies(tmp_path):
+    async with running(tmp_path, groups=()) as cluster:
+        sim = ("--sim-prefill-rate=500", "--sim-keep-no-prefix")
+        await cluster.apply_groups(("p1",), tp=1, sim=sim, role="prefill")
+        await cluster.apply_groups(("d1",), tp=1, sim=sim, role="decode")
+        request = body([20] * 300, 5)
+        for crashes in (1, 2):
+            await cluster.ready("p1", "d1", timeout=90)
+            await asyncio.sleep(10)  # the pair passes its canary
+            rank = await cluster.rank("p1", 0)
+            client = asyncio.create_task(watch(cluster.url, request))
+            await asyncio.sleep(0.2)
+            rank.suspend()
+            client.cancel()
+            await asyncio.sleep(3)
+            rank.send_signal(signal.SIGSEGV)
+            with contextlib.suppress(psutil.NoSuchProcess):
+                rank.resume()
+            await wait_for_crashes(cluster, crashes)
+        await asyncio.sleep(20)
+        error = (await watch(cluster.url, request)).error
+        assert error and error["type"] == "poison"
 
 
 async def test_migrate_that_finds_no_target_does_not_let_the_drain_try_again(tmp_path):

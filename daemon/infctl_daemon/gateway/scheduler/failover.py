@@ -55,14 +55,15 @@ class Failover(StreamObserver):
     def attempt_ended(self, attempt: Attempt) -> None:
         stream = attempt.stream
         if stream.state.phase in (Phase.CANCELLING, Phase.FAILED) and has_just_started(len(stream.tokens)):
-            self.context.spawn(self._suspect_until_dropped(stream, stream.placement.launch))
+            for launch in attempt.launches:
+                self.context.spawn(self._suspect_until_dropped(stream, launch))
 
     async def _suspect_until_dropped(self, stream: Stream, launch: str) -> None:
         """A starting request stays a possible cause until the engine has dropped it, which a dying one cannot do."""
         loss = self.note_loss(stream, launch, STALL_NOTICE_WINDOW)
         await self.await_aborts(launch, STALL_NOTICE_WINDOW)
         if self.suspects.table.may_be_busy(launch):  # an engine cannot confirm every abort, such as an embedding's
-            await asyncio.sleep(loss.expires_at - self.context.now())
+            await asyncio.sleep(loss.expires_at - self.context.now())  # nothing else refers to the stream
         self._losses[stream].pop(launch, None)
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
