@@ -83,6 +83,29 @@ async def test_gpu_that_fails_its_check_ends_the_refusal_of_a_request(tmp_path):
         assert (await watch(cluster.url, request)).error is None
 
 
+async def test_faulty_gpu_clears_a_stream_that_was_being_moved_to_it(tmp_path):
+    """The first Xid makes it a likely cause, which no other group would take."""
+    gpus = Gpus(tmp_path, per_host=3)
+    options = {"daemon": ("--config", str(gpus.write_config("n1"))), "gpus": {"a": [1], "b": [0], "c": [2]}}
+    sim = ("--sim-prefill-rate=500", "--sim-decode-seconds=0.05")
+    async with running(tmp_path, tuple("abc"), tp=1, sim=sim, **options) as cluster:
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, body([20] * 5000, 500), seen, group="a", timeout=200))
+        await until(lambda: len(seen.ids) > 5, 30, "it decodes")
+        target = await cluster.rank("b", 0)
+        move = asyncio.create_task(cluster.cli("migrate", f"stream/{seen.stream}", "--to=group/b", "--yes"))
+        await asyncio.sleep(3)
+        gpus.log_fault("n1", target.pid)
+        await asyncio.sleep(3)
+        assert (await cluster.store.range(cluster.keys.poison_requests)).kvs
+        gpus.log_fault("n1", target.pid, GPU_LOST)
+        await asyncio.sleep(5)
+        assert not stream.done()
+        (await cluster.rank("a", 0)).kill()
+        await asyncio.gather(stream, move)
+        assert (seen.error, len(seen.ids)) == (None, 500)
+
+
 async def test_two_faults_end_no_further_launch_if_checks_are_off(tmp_path):
     """That is the default of `infctl serve`."""
     gpus = Gpus(tmp_path)

@@ -126,6 +126,8 @@ class Suspects(StreamObserver):
         for stream, crashes in list(self.crashes.items()):
             if self._find_record(stream) not in kept:
                 self.crashes[stream] = tuple(launch for launch in crashes if launch not in launches)
+                if crashes and crashes[-1] in launches:
+                    self.likely_causes.pop(stream, None)
         for record in list(self.verdicts.records.values()):
             if record.launches and record.launches[-1] in launches and record not in kept:
                 self.verdicts.delete(record.digest)
