@@ -7,7 +7,9 @@ from collections import Counter
 
 import pytest
 
+from infctl.store.codec import encode
 from infctl.store.records.poison import LoadLimitRecord
+from infctl.store.stamp import now_text
 from tests.faults.controller.test_sleep import assert_served, deploy, wait_for_state
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
@@ -187,6 +189,17 @@ async def test_gateway_without_traffic_takes_no_share_of_a_limit(tmp_path):
         await until(lambda: all(seen.ids for seen in streams), 30, "all have started")
         assert not any(seen.done for seen in streams)
         await answers
+
+
+@pytest.mark.simulated
+async def test_expired_limit_does_not_come_back(tmp_path):
+    """Its key lasts until its lease ends."""
+    async with running(tmp_path, ("a",), tp=1) as cluster:
+        now = now_text()
+        expired = LoadLimitRecord(pool="tiny", role="unified", limit=1, crash_load=40, at=now, expires_at=now)
+        await cluster.store.put(cluster.keys.load_limits + "tiny.unified", encode(expired))
+        await asyncio.sleep(40)
+        assert not (await cluster.cli("get", "verdicts", "-o", "name"))[1]
 
 
 @pytest.mark.simulated

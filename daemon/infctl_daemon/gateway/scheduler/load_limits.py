@@ -84,7 +84,8 @@ class LoadLimits:
             await asyncio.sleep(1)
             self._sample_loads()
             for name, record in list(self.verdicts.records.items()):
-                if any(group.pool == record.pool for group in self.launches.groups.values()):  # or it sleeps
+                is_awake = any(group.pool == record.pool for group in self.launches.groups.values())
+                if is_awake and self.verdicts.get(name):
                     self._review(name, record, self.context.now())
                     self.table.on_capacity()
 
