@@ -233,7 +233,7 @@ ALLOWANCES = (
         "likely cause of a crash",
         ("unavailable",),
         "concepts/crashes.md",
-        "Otherwise it fails with `unavailable` after 30 s, and further retries fail at once.",
+        "Otherwise it fails with `unavailable` until a second replica is ready.",
         _may_have_crashed_an_engine,
         share=0.02,
     ),
