@@ -139,7 +139,7 @@ class Dispatcher(StreamObserver):
         else:
             self.admission.slot_queue.release(stream)
         if isinstance(outcome, ev.LaunchAwaited):
-            self.replays.add_waiting(stream, effect.epoch)
+            self.replays.add_waiting(stream)
         if isinstance(outcome, ev.NoWorker):
             return self.launches.judge(stream, outcome, is_barred=bool(self.suspects.find_barred_launches(stream)))
         return outcome
@@ -159,7 +159,7 @@ class Dispatcher(StreamObserver):
         if isinstance(route, Queued):
             return route
         if isinstance(route, NoRoute):
-            self.replays.add_waiting(stream, epoch)
+            self.replays.add_waiting(stream)
             return self._explain(stream, effect, route)
         choice = prompt.choice(route.prefill or route.decoder)
         if (outcome := self._check_route(stream, effect, route, prompt)) is not None:
@@ -214,7 +214,7 @@ class Dispatcher(StreamObserver):
             return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NO_PROMPT_LOGPROBS_ON_PAIRS)
         if not stream.state.no_progress:  # its deadline is fixed
             uncached_tokens, prefill_rate = prompt.least_work(prompt_worker)
-            return self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate)
+            return self.replays.check_deadline(stream, uncached_tokens, prefill_rate)
         return None
 
     def _plan(self, stream: Stream, route: Route) -> Continue | FinishHere:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterable
 
-from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.replay_budget import MIN_SAMPLE_TOKENS, BestRate, in_time, urgency
@@ -25,10 +24,9 @@ class ReplayQueue:
     def __init__(self, context: GatewayContext) -> None:
         self._context = context
         self._prefill_rates: dict[str, BestRate] = {}
-        self._waiting: dict[str, tuple[Stream, Epoch]] = {}
-        self._is_wake_scheduled = False
+        self._waiting: dict[str, Stream] = {}
 
-    def check_deadline(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
+    def check_deadline(self, stream: Stream, tokens: int, engine_rate: float) -> ev.NoWorker | None:
         """Return the error if `tokens` cannot be prefilled before the deadline, going by the best recent rate."""
         state = stream.state
         now = self._context.now()
@@ -36,11 +34,11 @@ class ReplayQueue:
         if not rate or tokens < MIN_SAMPLE_TOKENS or in_time(tokens, max(rate, engine_rate), state.deadline - now):
             return None
         why = f"{tokens} tokens cannot be prefilled before its deadline ({state.deadline_setting})"
-        return ev.NoWorker(epoch, ErrorType.DEADLINE, why)
+        return ev.NoWorker(state.epoch, ErrorType.DEADLINE, why)
 
-    def add_waiting(self, stream: Stream, epoch: Epoch) -> None:
+    def add_waiting(self, stream: Stream) -> None:
         """Queue a stream that found no worker, to be woken before its retry timer if capacity frees up."""
-        self._waiting[stream.id] = (stream, epoch)
+        self._waiting[stream.id] = stream
 
     def remove_waiting(self, stream: Stream) -> None:
         """Record that the stream has ended, has found a worker, or waits only for a slot."""
@@ -56,18 +54,13 @@ class ReplayQueue:
 
     def wake(self) -> None:
         """Retry the waiting streams, most urgent first, at most once per loop iteration."""
-        if self._waiting and not self._is_wake_scheduled:
-            self._is_wake_scheduled = True
-            asyncio.get_running_loop().call_soon(self._retry_waiting)
+        if self._waiting:
+            asyncio.get_running_loop().call_soon(self._retry, self._waiting.values())
+            self._waiting = {}
 
-    def _retry_waiting(self) -> None:
-        self._is_wake_scheduled = False
-        waiting = self._waiting
-        self._waiting = {}
-        for stream in sort_by_urgency(stream for stream, *_ in waiting.values()):
-            _, epoch = waiting[stream.id]
-            if stream.state.epoch == epoch and stream.state.waiting:
-                stream.feed(ev.TimerFired("retry", epoch))
+    def _retry(self, streams: Iterable[Stream]) -> None:
+        for stream in sort_by_urgency(streams):
+            stream.feed(ev.TimerFired("retry", stream.state.epoch))  # one that no longer waits ignores it
 
     def stats(self) -> dict[str, int]:
         return {"waiting": len(self._waiting)}

@@ -117,7 +117,7 @@ async def test_delayed_replays_wake_most_urgent_first() -> None:
         ("short", 5, Priority.STANDARD),
         ("person", 900, Priority.INTERACTIVE),
     ):
-        replays.add_waiting(gateway.stream(name, left=left, priority=priority), E2)
+        replays.add_waiting(gateway.stream(name, left=left, priority=priority))
     await asyncio.sleep(0)
     assert gateway.events == []
     replays.wake()
