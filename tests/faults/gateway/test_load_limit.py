@@ -77,7 +77,7 @@ async def test_pool_settles_below_the_load_that_crashes_it(tmp_path, gateways):
 
 
 @pytest.mark.long
-async def test_raising_too_far_costs_one_engine_and_no_request(tmp_path):
+async def test_raising_too_far_costs_one_engine_and_no_decoding_request(tmp_path):
     async with running(tmp_path, tp=1, sim=SIM) as cluster, clients([cluster.url]) as outcomes:
         await settle(cluster, outcomes)
         crashes = len(await cluster.faults())
@@ -89,7 +89,8 @@ async def test_raising_too_far_costs_one_engine_and_no_request(tmp_path):
         await cluster.healthy("a", "b")
         assert SAFE_LOAD - 2 <= (await read_limit(cluster)).limit <= SAFE_LOAD
         assert len(await cluster.faults()) == crashes + 1 <= 6
-        assert set(outcomes) == {"completed"}
+        assert set(outcomes) <= {"completed", "unavailable"}
+        assert outcomes["unavailable"] == len((await cluster.store.range(cluster.keys.poison_requests)).kvs)
 
 
 @pytest.mark.simulated

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
-from tests.faults.gateway.test_load_limit import SAFE_LOAD, read_limit, send_bursts
+from tests.faults.gateway.test_load_limit import SAFE_LOAD, clients, read_limit, send_bursts
 from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, send_with_retries
 from tests.faults.gateway.test_suspects import SLOW_PREFILL, WAITING_POOL
-from tests.support.clients.stream_client import body, watch
+from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(1500)]
@@ -21,6 +21,29 @@ async def send_beside(cluster, request, streams):
     error = (await watch(cluster.url, request, group="a")).error
     assert await others == [None] * streams
     return error
+
+
+@pytest.mark.parametrize("gateways", [1, 2])
+async def test_poison_costs_one_engine_while_a_load_limit_rises(tmp_path, gateways):
+    """The group that tries the higher limit has more requests than any has survived."""
+    sim = (*SIM, "--sim-decode-seconds=0.05", "--sim-crash-above-running=19", "--sim-load-seconds=10")
+    async with running(tmp_path, tp=1, sim=sim) as cluster:
+        await send_bursts(cluster, "ab")
+        await cluster.healthy("a", "b")
+        urls = [cluster.url]
+        if gateways == 2:
+            urls.append((await cluster.spawn_gateway("gw2", "gw2"))[0])
+
+        async def is_rising():
+            return (await read_limit(cluster)).limit == 11  # one group tries 12, which two gateways can share
+
+        async with clients(urls):
+            await until(is_rising, 90, "the limit rises", every=1)
+            await asyncio.sleep(3)
+            error = (await watch(urls[-1], BAD_REQUEST, group="a")).error
+            await asyncio.sleep(3)
+        assert len(await cluster.faults()) == 4
+        assert "was not sent again" in error["message"]
 
 
 async def test_poison_below_a_load_limit_costs_one_engine(tmp_path):

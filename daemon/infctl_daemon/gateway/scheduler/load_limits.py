@@ -60,7 +60,9 @@ class LoadLimits:
         groups = sum(_name_limit(other) == name for other in self.launches.groups.values())
         evidence = load_limit.find_evidence(crashes, sustained, groups, current.limit if current else 0)
         refused = self.suspects.list_refused(notice.launch)
-        if len(refused) != 1 or refused[0].marks == MARKS_FOR_REFUSAL:  # or it is back after a refusal
+        is_back_after_refusal = len(refused) == 1 and refused[0].marks > MARKS_FOR_REFUSAL
+        has_risen = current and (current.is_probing or current.setbacks)  # so poison would always meet a new peak
+        if not is_back_after_refusal and not has_risen:
             safe_load = max(sustained, current.limit if current else 0)
             self.suspects.excuse([crash.launch for crash in evidence if crash.load > safe_load])
         if not evidence or len(self.suspects.list_refused(notice.launch)) == 1:
