@@ -7,6 +7,7 @@ import signal
 import psutil
 import pytest
 
+from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
 from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, wait_for_crashes
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
@@ -83,6 +84,27 @@ async def test_request_is_blamed_although_its_client_leaves_while_the_prefill_gr
         await asyncio.sleep(20)
         error = (await watch(cluster.url, request)).error
         assert error and error["type"] == "poison"
+
+
+@pytest.mark.timeout(900)
+async def test_one_attempt_that_loses_both_halves_of_a_pair_is_not_taken_for_proof(tmp_path):
+    """A decode group can crash on the abort that follows the loss of its prefill group."""
+    async with running(tmp_path, groups=()) as cluster:
+        sim = ("--sim-prefill-rate=500", "--sim-keep-no-prefix")
+        await cluster.apply_groups(("p1",), tp=1, sim=sim, role="prefill")
+        await cluster.apply_groups(("d1",), tp=1, sim=sim, role="decode")
+        await cluster.ready("p1", "d1", timeout=90)
+        await asyncio.sleep(10)  # the pair passes its canary
+        request = body([20] * 900, 5)
+        first_try = asyncio.create_task(watch(cluster.url, request))
+        for group in ("p1", "d1"):
+            await asyncio.sleep(0.3)
+            (await cluster.rank(group, 0)).send_signal(signal.SIGSEGV)
+        assert (await first_try).error["retryable"]
+        await asyncio.sleep(30)
+        assert (await watch(cluster.url, request)).error["type"] == "unavailable"
+        await asyncio.sleep(DOUBTFUL_REFUSAL_SECONDS)
+        assert (await watch(cluster.url, request)).error is None
 
 
 async def test_migrate_that_finds_no_target_does_not_let_the_drain_try_again(tmp_path):

@@ -7,6 +7,7 @@ import signal
 import psutil
 import pytest
 
+from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
 from tests.faults.gateway.test_poison import BAD_REQUEST, FAST_RESTART, POISON, SIM, send_with_retries, wait_for_crashes
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
@@ -95,6 +96,26 @@ async def test_crash_that_gets_two_suspects_refused_counts_against_no_other_requ
         (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
         assert await outcomes == ["unavailable"] * 2
         assert (await newcomer).error is None
+
+
+@pytest.mark.timeout(900)
+async def test_request_that_decodes_after_its_refusal_is_cleared_although_its_client_leaves(tmp_path):
+    async with running(tmp_path, ("a",), tp=1, sim=SLOW_PREFILL, pool=WAITING_POOL) as cluster:
+        request, *others = (body([20 + number] * 600, 200) for number in range(10))
+        await make_suspects(cluster, [request, *others])
+        await asyncio.sleep(3)
+        second_try = asyncio.create_task(watch(cluster.url, request))
+        await asyncio.sleep(0.3)
+        (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
+        assert "is refused" in (await second_try).error["message"]
+        await asyncio.sleep(DOUBTFUL_REFUSAL_SECONDS + 10)
+        seen = Seen()
+        third_try = asyncio.create_task(watch(cluster.url, request, seen))
+        await until(lambda: len(seen.ids) > 20, 30, "it decodes")
+        third_try.cancel()
+        await asyncio.sleep(3)
+        await make_suspects(cluster, [request])
+        assert (await watch(cluster.url, request)).error is None
 
 
 async def test_crash_does_not_end_a_stream_that_left_long_before(tmp_path):

@@ -150,7 +150,8 @@ class Suspects(StreamObserver):
         starting_before = self._starting.totals(now)[refused[0].launches[-2:][0]] if refused else 0
         doubtful = [record for record in records if _may_be_poison_too(record, launch, explained, starting_before)]
         self.excuse(explained, refused + doubtful)
-        if len(refused) == 1 and refused[0] in map(self._find_record, streams) and starting_before <= MAX_SUSPECTS:
+        unjudged = (stream for stream in streams if not self.likely_causes.get(stream))  # a pair can crash twice
+        if len(refused) == 1 and refused[0] in map(self._find_record, unjudged) and starting_before <= MAX_SUSPECTS:
             self._put(structs.replace(refused[0], is_refused=True))
             log.error("stream.poison", stream=refused[0].stream, why=why)
         for stream in streams:
@@ -220,12 +221,13 @@ class Suspects(StreamObserver):
         if not self.crashes.get(stream) or (stream in self.likely_causes and not stream.finish_reason):
             return
         record = self._find_record(stream)
+        has_passed = record and record.marks == len(record.launches) and not has_just_started(len(stream.tokens))
         if record is None and stream.state.owned and not stream.finish_reason:  # its client may send it again
             self._remember(stream, stream.placement.group, 0)
         elif record and stream.finish_reason and not (record.is_refused and self._refuse(record)):
             self.verdicts.delete(record.digest)
-        elif record and not has_just_started(len(stream.tokens)) and record.marks == len(record.launches) == 1:
-            self._put(structs.replace(record, marks=0))  # it got past its prefill before its client left
+        elif record and has_passed and not self._refuse(record):  # all its crashes were in its start
+            self._put(structs.replace(record, marks=0, is_refused=False))
 
     def count_by_model(self) -> dict[str, PoisonCounts]:
         """The controller does not blame a new template for the crashes of a few requests."""
