@@ -7,8 +7,10 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from infctl.client.hosts import api, certificates
-from infctl.client.hosts.state import STATE_FILE, HostState, read_state
+from infctl.client.hosts.state import STATE_FILE, ClusterInfo, HostState, read_state
 from infctl.client.hosts.tokens import Token
 from infctl.client.hosts.units import write_context
 from infctl.config.context import load_contexts, logins_home, save_context
@@ -84,13 +86,30 @@ def update_endpoints(folder: Path) -> None:
 
 async def _update_endpoints(folder: Path) -> None:
     (folder / STATE_FILE).touch()  # so that an outage does not delay every command
-    state = read_state(folder)
-    context = load_contexts().contexts.get(folder.name)
-    if not state or not context or context.endpoints != state.cluster.endpoints:  # the user may have chosen a tunnel
+    if (state := _read_unedited(folder)) is None:
         return
     async with asyncio.timeout(_UPDATE_SECONDS):
         reply = await api.call(api.list_servers(state.cluster), (folder / "ca.pem").read_text(), "info")
-    if reply.cluster != state.cluster and reply.cluster.restored_at >= state.cluster.restored_at:
-        state.cluster = reply.cluster
-        save_context(dataclasses.replace(context, endpoints=state.cluster.endpoints), make_current=False)
+    if reply.cluster.restored_at >= state.cluster.restored_at:
+        _save_cluster(folder, state, reply.cluster)
+
+
+def save_controls(folder: Path, controls: list[str]) -> None:
+    """Point the login in `folder` at these control hosts. Raises ConfigError."""
+    if state := _read_unedited(folder):
+        _save_cluster(folder, state, replace(state.cluster, controls=controls))
+
+
+def _read_unedited(folder: Path) -> HostState | None:
+    """Return the login's state, unless the user has chosen other endpoints, such as a tunnel."""
+    state = read_state(folder)
+    context = load_contexts().contexts.get(folder.name)
+    return state if state and context and context.endpoints == state.cluster.endpoints else None
+
+
+def _save_cluster(folder: Path, state: HostState, cluster: ClusterInfo) -> None:
+    if cluster != state.cluster:
+        state.cluster = cluster
+        context = load_contexts().contexts[folder.name]
+        save_context(dataclasses.replace(context, endpoints=cluster.endpoints), make_current=False)
         state.save(folder)

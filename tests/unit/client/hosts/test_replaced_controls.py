@@ -3,18 +3,27 @@
 import base64
 import dataclasses
 import os
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.cli.options import ClusterFlags
+from infctl.client import cluster_store
+from infctl.client.connect import open_cluster
+from infctl.client.diagnose import cluster_status
 from infctl.client.hosts import api
 from infctl.client.hosts.state import ClusterInfo, HostState, Reply
 from infctl.client.hosts.tokens import Token, parse_token
 from infctl.client.hosts.units import write_context
 from infctl.config.context import load_contexts, logins_home, save_context
 from infctl.domain.errors import NodeUnreachable, UsageError
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+from infctl.store.records.access import CONTROL, HostReport, Identity
+from tests.support.store.memory_store import MemoryStore
 
 TOKEN = Token("worker", "", ["127.0.0.1"], bytes(32), "secret", ["llm.test"])
 OLD = ClusterInfo(
@@ -103,3 +112,22 @@ def test_edited_endpoints_stay(laptop):
     save_context(dataclasses.replace(load_contexts().contexts["prod"], endpoints=("localhost:1",)), make_current=True)
     laptop.servers = {"llm.test": NEW}
     assert laptop.resolve_days_later() == ("localhost:1",)
+
+
+@pytest.mark.parametrize("command", ["cluster status", "get nodes"])
+async def test_a_login_learns_of_new_control_hosts_with_its_next_command(laptop, monkeypatch, command):
+    store = MemoryStore()
+    keys = Keys("prod")
+    for address in ("127.0.0.1", *NEW.controls):
+        host = Identity(name=f"gpu-{address[-1]}", kind=CONTROL, digest="", address=address, report=HostReport())
+        await store.put(keys.identities + host.subject, encode(host))
+    target = dataclasses.replace(ClusterFlags().resolve(), tls=None)
+    if command == "cluster status":
+        monkeypatch.setattr(cluster_status, "EtcdStore", lambda *_, **__: store)
+        monkeypatch.setattr(EtcdAdmin, "members", AsyncMock(return_value=()))
+        await cluster_status.read_status(target)
+    else:
+        monkeypatch.setattr(cluster_store, "ClusterStore", lambda *_, **__: store)
+        async with open_cluster(target):
+            pass
+    assert ClusterFlags().resolve().endpoints == (*OLD.endpoints, *NEW.endpoints)
