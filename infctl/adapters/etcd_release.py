@@ -23,7 +23,7 @@ Version = tuple[int, int, int]
 
 RELEASE: Version = (3, 5, 36)  # the tests run on 3.5, and upstream still supports it
 PROGRAM_NAMES = ("etcdctl", "etcdutl", "etcd")
-_RELEASES = ((3, 4, 45), RELEASE, (3, 6, 12))  # the others are for clusters that already run their minor version
+_RELEASES = ((3, 4, 45), RELEASE, (3, 6, 17), (3, 7, 4))  # the others are for clusters that run their minor version
 _MIRROR = "INFCTL_ETCD_MIRROR"
 _UPSTREAM = "https://github.com/etcd-io/etcd/releases/download"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}

@@ -57,6 +57,9 @@ Labels = Annotated[
 
 Reason = Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Reason, recorded in the audit log.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the y/N prompt.")]
+AllowUnsafeEtcd = Annotated[
+    bool, typer.Option("--allow-unsafe-etcd", help="Add a viewer or operator although this etcd shows them prompts.")
+]
 Confirm = Annotated[str, typer.Option("--confirm", metavar="NAME", help="Confirm by name where --yes is not enough.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would happen without changing anything.")]
 Pool = Annotated[str, typer.Argument(metavar="pool/NAME", show_default=False)]

@@ -20,6 +20,9 @@ class Role(StrEnum):
     GATEWAY = "gateway"
 
 
+LIMITED_ROLES = (Role.VIEWER, Role.OPERATOR)  # of people who may not read the prompts in etcd
+
+
 @dataclass(frozen=True, slots=True)
 class Grant:
     """Access to all keys under `prefix`, which is also how single keys are watched; `write` includes reading."""

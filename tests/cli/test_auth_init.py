@@ -57,6 +57,10 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         process = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=60)
         return process.returncode, process.stdout, process.stderr
 
+    async def check_roles(user: str) -> list[str]:
+        checks = json.loads((await infctl(user, "doctor", "-o", "json"))[1])["checks"]
+        return [check["answer"] for check in checks if check["check"] == "etcd roles"]
+
     async with tls_etcd(BINARIES[0], tmp_path / "etcd", authority, "server") as endpoint:
         root = EtcdStore([endpoint], tls=authority.files("root"))
         await answering(root)
@@ -68,6 +72,12 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         ):
             await root.put(key, encode(record))
         users = [word for role in Role for word in ("--user", f"{role}={role}")]
+        leaks_watches = BINARIES[0].version < (3, 5, 33)
+        if leaks_watches:
+            code, out, err = await infctl("root", "auth", "init", *users)
+            assert (code, out) == (6, "") and "--allow-unsafe-etcd" in err
+            assert await check_roles("root") == []
+            users.append("--allow-unsafe-etcd")
         code, out, err = await infctl("root", "auth", "init", *users)
         assert (code, len(out.splitlines()), err) == (0, 10, "")
         for line in ("user add root --no-password", "user grant-role root root", "auth enable"):
@@ -99,6 +109,8 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         checks = json.loads((await infctl("viewer", "doctor", "-o", "json"))[1])["checks"]
         assert {"alarms", "versions", "orphans"} <= {check["check"] for check in checks}
         assert [check for check in checks if "permission" in check["message"]] == []
+        if leaks_watches:
+            assert [await check_roles(user) for user in ("root", "viewer", "admin")] == [["bad"], ["bad"], ["warn"]]
         drain = ("drain", "group/a", "--yes", "--no-wait")
         code, out, err = await infctl("viewer", *drain)
         assert (code, out) == (77, "") and "StorePermissionDenied" in err

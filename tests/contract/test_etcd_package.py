@@ -129,11 +129,12 @@ def test_the_upstream_release_is_fetched_once(env, upstream, tmp_path, find):
         ("3.5.40", None, "3.5.40"),
         ("3.6.1", None, "3.5.36"),
         ("3.5.40", (3, 4, 30), "3.4.45"),
-        ("3.5.16", (3, 7, 1), "3.7.1"),
+        ("3.5.16", (3, 6, 12), "3.6.17"),
+        ("3.5.16", (3, 7, 0), "3.7.4"),
     ],
 )
 def test_a_member_gets_a_current_release_of_its_clusters_minor(env, upstream, tmp_path, on_path, cluster, chosen):
-    for version in ("3.4.45", "3.5.36", "3.7.1"):
+    for version in ("3.4.45", "3.5.36", "3.6.17", "3.7.4"):
         upstream.publish(version)
     write_etcd(tmp_path / "bin/etcd", on_path)
     assert find_current_etcd(cluster, env).version_text == chosen

@@ -152,7 +152,7 @@ def test_hosts_join_and_a_pool_serves(site):
 
 
 def test_a_login_has_its_role_until_it_is_deleted(site):
-    token = site.run("gpu-1", "infctl cluster token new operator --name amy")
+    token = site.run("gpu-1", "infctl cluster token new operator --name amy --allow-unsafe-etcd")
     site.run(WORKER, f"infctl login {token}; infctl login; infctl cordon node/gpu-3; infctl logs group/llama-0")
     site.run(WORKER, "infctl cluster token new control", code=77)
     site.run("gpu-1", "infctl delete user/amy --confirm amy")

@@ -7,11 +7,12 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-from infctl.cli.options import ClusterFlags, DryRun, TableFormat, Yes, check_output
+from infctl.cli.options import AllowUnsafeEtcd, ClusterFlags, DryRun, TableFormat, Yes, check_output
 from infctl.cli.output.records import print_document
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.diagnose.cluster_doctor import require_safe_roles
 from infctl.client.ops import cluster_keys, identities
 from infctl.client.ops.auth_certs import parse_holders, write_certificates
 from infctl.client.ops.auth_init import init_access, parse_user_roles
@@ -135,11 +136,14 @@ def init(
     users: Annotated[
         list[str] | None, typer.Option("--user", metavar="CN=ROLE", help="Assign a role to a user. Repeatable.")
     ] = None,
+    allow_unsafe_etcd: AllowUnsafeEtcd = False,
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> None:
     roles = parse_user_roles(users or [])
     cluster_target = cluster_flags.resolve()
+    if not allow_unsafe_etcd:
+        run_async(require_safe_roles(cluster_target, roles.values()))
     if not dry_run:
         confirm_change(
             "Write roles into etcd?",

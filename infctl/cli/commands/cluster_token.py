@@ -6,12 +6,13 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.options import ClusterFlags, TableFormat, check_output
+from infctl.cli.options import AllowUnsafeEtcd, ClusterFlags, TableFormat, check_output
 from infctl.cli.output.records import print_document
 from infctl.cli.progress import parse_duration
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import open_cluster
+from infctl.client.diagnose.cluster_doctor import require_safe_roles
 from infctl.client.hosts import api
 from infctl.client.hosts.tokens import create_token
 from infctl.client.ops import cluster_keys
@@ -62,6 +63,7 @@ def new(
     kind: Annotated[str, typer.Argument(metavar="KIND", show_default=False)],
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="The only host or person who may use it.")] = "",
     ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it is valid.")] = "24h",
+    allow_unsafe_etcd: AllowUnsafeEtcd = False,
 ) -> None:
     if kind not in HOST_KINDS + USER_KINDS:
         raise UsageError(f"unknown kind {kind!r}", hint=f"use {', '.join(HOST_KINDS + USER_KINDS)}")
@@ -77,6 +79,8 @@ def new(
             controls = await require_controls(store, keys)
             if target.tls is None or target.tls.ca is None:
                 raise UsageError(f"{target.origin} names no CA", hint="use the context that init or login has saved")
+            if not allow_unsafe_etcd:
+                await require_safe_roles(target, [kind])
             ca = target.tls.ca.read_text()
             names = []
             with suppress(NodeUnreachable):  # the token still has the addresses

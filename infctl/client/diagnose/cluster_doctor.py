@@ -7,6 +7,7 @@ import asyncio
 import ssl
 import time
 from collections.abc import Awaitable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -18,6 +19,7 @@ import httpx
 from infctl import __version__
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd.admin import EtcdAdmin
+from infctl.adapters.etcd.auth import EtcdAuth
 from infctl.adapters.etcd.tls import validity
 from infctl.client.cluster_store import ClusterStore
 from infctl.client.connect import ClusterTarget
@@ -26,12 +28,13 @@ from infctl.client.ops.identities import list_identities
 from infctl.client.state.read import read_available
 from infctl.config.host_address import is_loopback
 from infctl.config.security.tls_files import check_files
-from infctl.domain.errors import Compacted, RequestStoreUnavailable, StoreDenied, StoreError
+from infctl.domain.errors import Compacted, Conflict, RequestStoreUnavailable, StoreDenied, StoreError, StoreUnavailable
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.keys import Keys
 from infctl.store.records.access import Identity
+from infctl.store.roles import LIMITED_ROLES, role_name
 from infctl.store.stamp import now_ms
 from infctl.view.doctor import component_checks, request_store_checks, serving_checks
 from infctl.view.doctor import state_checks as state
@@ -95,6 +98,8 @@ async def _examine(
         leases, unleased = await _sample_leases(store, keys)
         compacted = await _is_compacted(store, keys)
         identities = await list_identities(store, keys)
+        leaking_versions = store_side.list_leaking_versions(probes)
+        limited_users = await _list_limited_users(store, keys, identities) if leaking_versions else []
     except StoreError as error:
         return [*checks, Check("state", "bad", f"the cluster's keys cannot be read: {error.message}", error.hint)]
     if snapshot.streams_error:
@@ -114,6 +119,7 @@ async def _examine(
         *component_checks.check_operations(snapshot, now_ms()),
         *serving_checks.list_faults(snapshot, now_ms()),
         *checks,
+        *store_side.check_roles(leaking_versions, limited_users),
         store_side.check_compaction([probe.status for probe in probes if probe.status], compacted, compacting),
         *request_store,
         *request_store_checks.check_gateways(snapshot),
@@ -130,6 +136,36 @@ async def _examine(
         *state.check_stale(snapshot, unleased, now_ms()),
         *state.check_orphans(snapshot),
     ]
+
+
+async def _list_limited_users(store: EtcdStore, keys: Keys, identities: list[Identity]) -> list[str] | None:
+    """Return the viewers and operators, or None if only etcd's root could tell. Raises StoreError."""
+    if identities:
+        return [identity.subject for identity in identities if identity.kind in LIMITED_ROLES]
+    auth = EtcdAuth(store)
+    roles = {role_name(keys, role) for role in LIMITED_ROLES}
+    with suppress(StoreDenied):
+        return [user for user in sorted(await auth.users()) if roles & await auth.roles_of(user)]
+    try:
+        await store.range(keys.secrets, keys_only=True)  # all other roles may
+    except StoreDenied:
+        return ["you"]
+    return None
+
+
+async def require_safe_roles(cluster_target: ClusterTarget, roles: Iterable[str]) -> None:
+    """Raise InfctlError if etcd would let someone with one of these roles read more than it allows."""
+    if not any(role in LIMITED_ROLES for role in roles):
+        return
+    files = check_files(cluster_target.tls, cluster_target.origin)
+    probes = await asyncio.gather(
+        *(probe_member(endpoint, files, cluster_target.login) for endpoint in cluster_target.endpoints)
+    )
+    if not any(probe.status for probe in probes):
+        raise StoreUnavailable(f"cannot read etcd's version: {probes[0].error}")
+    if versions := store_side.list_leaking_versions(probes):
+        hint = f"{store_side.LEAK_HINT}, or accept that with --allow-unsafe-etcd"
+        raise Conflict(store_side.describe_leak(versions), reason="UnsafeEtcd", hint=hint)
 
 
 async def _check_request_store(store: ClusterStore) -> list[Check]:

@@ -20,6 +20,7 @@ FULL = 0.8
 LONG_HISTORY = 10_000  # revisions
 EXPIRY_WARNING = timedelta(days=21)
 EXPIRY_ERROR = timedelta(days=3)
+LEAK_HINT = "upgrade etcd to at least 3.5.33, 3.6.14 or 3.7.1 (docs/operate/etcd.md)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +101,33 @@ def _check_versions(statuses: Sequence[StoreStatus]) -> Iterator[Check]:
         return
     faults = EtcdBinary(Path("etcd"), _parse_version(versions[0])).warnings
     for fault in faults:
-        yield Check("etcd version", "warn", fault, "use 3.5.13 or later in production")
+        yield Check("etcd version", "warn", fault, "use 3.5.33 or later in production")
     if not faults:
         yield Check("etcd version", "ok", f"etcd {versions[0]}")
+
+
+def list_leaking_versions(probes: Sequence[MemberProbe]) -> list[str]:
+    """Return the members' versions on which whoever may read one key can watch all later ones (CVE-2026-73499)."""
+    versions = {probe.status.version for probe in probes if probe.status and probe.status.version}
+    return sorted(text for text in versions if _leaks_watches(_parse_version(text)))
+
+
+def _leaks_watches(version: tuple[int, int, int]) -> bool:
+    return version < (3, 5, 33) or (3, 6, 0) <= version < (3, 6, 14) or version == (3, 7, 0)
+
+
+def describe_leak(versions: Sequence[str]) -> str:
+    return f"etcd {' and '.join(versions)} lets viewers and operators watch all keys, including prompts and engine keys"
+
+
+def check_roles(leaking_versions: Sequence[str], users: Sequence[str] | None) -> Iterator[Check]:
+    """Check that etcd enforces the roles. `users` are the viewers and operators, or None if they cannot be listed."""
+    if leaking_versions and users:
+        message = f"{describe_leak(leaking_versions)}: {', '.join(users)}"
+        yield Check("etcd roles", "bad", message, f"{LEAK_HINT}, or delete these users")
+    elif leaking_versions and users is None:
+        hint = f"{LEAK_HINT}; as etcd's root, doctor checks whether there are any"
+        yield Check("etcd roles", "warn", describe_leak(leaking_versions), hint)
 
 
 def _parse_version(version: str) -> tuple[int, int, int]:

@@ -149,7 +149,7 @@ class Server:
                 return {"version": VERSION, "leader": 1, "db_size": size, "db_size_in_use": size}
             case "MemberList":
                 return {"members": [{"id": 1, "name": "infctl"}]}
-            case "Alarm" | "Defragment":
+            case "Alarm" | "Defragment" | "UserList":
                 pass
             case _:
                 raise StoreError(f"the simulated etcd has no {method}")

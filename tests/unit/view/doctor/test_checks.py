@@ -29,6 +29,8 @@ from infctl.view.doctor.store_checks import (
     check_alarms,
     check_certificates,
     check_members,
+    check_roles,
+    list_leaking_versions,
 )
 from infctl.view.state.snapshot import Snapshot
 
@@ -177,3 +179,13 @@ def test_orphans_and_stale_keys_are_reported() -> None:
         "draining group/bad would send SIGTERM before the handover",
     ]
     assert check_versions(snapshot, "2").message == "1: node/n; 2: this CLI"
+
+
+def test_viewers_fail_the_check_only_on_an_etcd_that_leaks_watches():
+    leaking = ["3.4.45", "3.5.32", "3.6.13", "3.7.0"]
+    versions = [*leaking, "3.5.33", "3.6.14", "3.7.1", "3.8.0"]
+    probes = [MemberProbe("e", StoreStatus(version, 1, 1, 1, 1, 0, 0, 0)) for version in versions]
+    assert list_leaking_versions(probes) == leaking
+    (check,) = check_roles(leaking, ["user/amy"])
+    assert check.answer == "bad" and "user/amy" in check.message
+    assert [*check_roles(leaking, []), *check_roles([], ["user/amy"])] == []
