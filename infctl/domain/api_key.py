@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+ID_LENGTH = 12  # hex digits of a key's digest
+
 
 @dataclass(frozen=True, slots=True)
 class KeyLimits:
@@ -30,6 +32,11 @@ class ApiKey:
     limits: KeyLimits = KeyLimits()
     expires_at: float = 0.0
     weight: float = 1.0  # its share of a full pool, relative to other keys
+
+    @property
+    def id(self) -> str:
+        """What tells the keys of one name apart; "" for a certificate."""
+        return self.digest.hex()[:ID_LENGTH]
 
     def expired(self, now: float) -> bool:
         return 0 < self.expires_at <= now

@@ -174,7 +174,7 @@ class Gateway(Components):
         components = (
             self.own_lease, self._live_lease, self.expiring_lease, self._impact_lease, self.journal, self.table,
             self.detector.stalls, self._lease_grace, self.token_log, self._peer_key, self.ownership,
-            self._auth.api_keys, self._peer_state, self._peer_tls.client,
+            self._auth.api_keys, self._revoker, self._peer_state, self._peer_tls.client,
             self._engine_tls, self.kv_feeds, self.response_store, self.response_store.lease,
             *{self.budget, self._etcd_budget},
             self.renewal, self.detector.pairs, self._stragglers, self._valkey, self.migrator,

@@ -91,6 +91,7 @@ from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.probes import RolloutProbes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.retry_loop import RetryLoop
+from infctl_daemon.gateway.server.revocation import Revoker
 from infctl_daemon.gateway.server.routes import ClientRoutes
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -446,6 +447,7 @@ class Components:
         )
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
+        self._revoker = Revoker(auth.api_keys, registry)
         self._shedder = LoadShedder(context, self.poller, self.last_seen)
         names = ModelNames(table, settings.default_model, settings.accept_any_model, settings.lone_model_takes_any_name)
         demand = ModelDemand(context, table, self._launches, registry, self.admission)
@@ -461,6 +463,7 @@ class Components:
             context=context,
             table=table,
             auth=auth,
+            revoker=self._revoker,
             pipeline=self.pipeline,
             retries=retries,
             takeover=self.takeover,

@@ -53,8 +53,9 @@ KEY = "Manage API keys."
 NEW = """Generate an API key and print it. It is shown only once: the keys file stores only its SHA-256 hash.
 
 WHO is the principal that owns the key's streams. To rotate a key without downtime, create a second one for the same
-principal, distribute it, then remove the old entry. Gateways reload the keys file when it changes. Without --keys-file,
-the entry is printed to stderr for you to add. Limits are set in that entry (docs/operate/security.md).
+principal, distribute it, then remove the old entry, which ends that key's streams. Gateways reload the keys file when
+it changes. Without --keys-file, the entry is printed to stderr for you to add. Limits are set in that entry
+(docs/operate/security.md).
 
 With --in-cluster, it reaches all gateways of a cluster from `infctl cluster init` within seconds.
 
@@ -72,7 +73,9 @@ Examples:
   infctl auth key ls
 """
 
-REVOKE = """Revoke an API key that is stored in the cluster. Its running streams continue.
+REVOKE = """Revoke an API key that is stored in the cluster. Its streams end within seconds.
+
+So do its waiting and background requests. Those of other keys with the same name go on.
 
 \b
 Examples:
@@ -216,4 +219,4 @@ def revoke(
             await cluster_keys.revoke(store, keys, "key", key_id)
 
     run_async(delete())
-    io.out(f"key {key_id} revoked")
+    io.out(f"key {key_id} revoked; its streams end within seconds")

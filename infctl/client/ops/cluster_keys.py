@@ -5,11 +5,10 @@ from typing import Any
 
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.config.security.api_keys import read_keys
+from infctl.domain.api_key import ID_LENGTH
 from infctl.domain.errors import NotFound
 from infctl.ports.store import Delete, Put, Store
 from infctl.store.keys import Keys
-
-ID_LENGTH = 12
 
 
 async def store_key(store: Store, keys: Keys, entry: dict[str, Any]) -> None:

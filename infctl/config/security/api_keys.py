@@ -74,7 +74,10 @@ class KeysDocument(Part):
 def load_keys(path: Path) -> list[ApiKey]:
     """Load the file. Raises ConfigError listing every problem."""
     text = read_file(path)
-    mode = stat.S_IMODE(path.stat().st_mode)
+    try:
+        mode = stat.S_IMODE(path.stat().st_mode)
+    except OSError as error:  # an editor has just moved it away
+        raise ConfigError(f"{path}: {error.strerror}") from None
     if mode & 0o002:
         raise ConfigError(
             f"keys file {path} is world-writable (mode {mode:04o})", reason="KeysExposed", hint="chmod 640 it"

@@ -218,6 +218,7 @@ class OutputSeen:
 @value
 class CancelRequested:
     by: str
+    error: ErrorType = ErrorType.CANCELLED  # what its clients get
 
 
 @value

@@ -167,8 +167,8 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             return replace(request, checked=-1), ()  # the next check for progress passes
         case ev.OutputSeen():
             return replace(request, restartable=False), ()
-        case ev.CancelRequested(by):
-            return _cancel(request, by)
+        case ev.CancelRequested(by, error):
+            return _cancel(request, by, error)
         case ev.MigrateRequested(by, to) if is_movable(request):
             return _move(request, by, to, now)
         case ev.AbortSettled(epoch) if request.phase is Phase.CANCELLING and epoch == request.epoch:
@@ -452,13 +452,13 @@ def _fail(request: Request, error: ErrorType, message: str) -> Step:
     return replace(request, phase=Phase.FAILED, launch="", prefill=""), effects
 
 
-def _cancel(request: Request, by: str) -> Step:
+def _cancel(request: Request, by: str, error: ErrorType = ErrorType.CANCELLED) -> Step:
     if request.phase is Phase.CANCELLING:
         return request, ()
     epoch = Epoch(request.epoch.term, request.epoch.attempt + 1)
     cancelling = replace(request, phase=Phase.CANCELLING, epoch=epoch, launch="", prefill="")
     effects: tuple[RequestEffect, ...] = (
-        ev.Fail(ErrorType.CANCELLED, f"cancelled by {by}"),
+        ev.Fail(error, f"cancelled by {by}"),
         ev.Record(),
         ev.SetTimer("abort", epoch, ABORT_WAIT_SECONDS),
         ev.Announce("stream.cancelled", request.launch, f"by {by} at token {request.committed}"),

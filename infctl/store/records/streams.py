@@ -44,6 +44,7 @@ class PromptRecord(Record, frozen=True, kw_only=True):
     resume: bool = False
     sync: bool = False
     trace: str = ""
+    key_id: str = ""  # not in the stream's record, where viewers could use it to guess a weak API key
 
     @property
     def api(self) -> str:

@@ -25,6 +25,7 @@ from tests.support.network.certs import HAVE_OPENSSL, Authority
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 
 KEYS = {"slots": {"concurrent": 2}, "requests": {"requestsPerMinute": 1}, "tokens": {"tokensPerMinute": 10}}
+ENTRIES = [{"name": name, "key": name, **limits} for name, limits in KEYS.items()]
 
 
 class Service:
@@ -93,9 +94,7 @@ async def sims(tmp_path_factory):
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def edge(sims):
     service = Service(sims, "edge")
-    file = write_keys_file(
-        sims.cluster.folder, *({"name": name, "key": name, **limits} for name, limits in KEYS.items())
-    )
+    file = write_keys_file(sims.cluster.folder, *ENTRIES, {"name": "revoked", "key": "revoked"})
     await service.start("--keys-file", str(file), "--anonymous")
     await service.wait_for_workers()
     return service
@@ -134,6 +133,14 @@ async def test_operators_see_one_gateway(edge):
 @pytest.mark.parametrize("key", ["requests", "tokens"])
 async def test_rate_limits_span_workers(edge, key):
     assert await edge.send_burst(key, tokens=10) == [200] + [429] * 7
+
+
+async def test_revocation_reaches_every_worker(edge):
+    streams = [await edge.hold_stream(**{"x-api-key": "revoked"}) for _ in range(8)]
+    assert all(worker["streams"] for worker in (await edge.cluster.get(f"{edge.admin}/v1/status"))["workers"].values())
+    write_keys_file(edge.cluster.folder, *ENTRIES)
+    await asyncio.wait_for(asyncio.gather(*(task for _, task in streams)), 45)
+    assert {seen.error["code"] for seen, _ in streams} == {"unauthorized"}
 
 
 async def test_dead_worker_is_replaced_and_its_stream_resumes(edge):

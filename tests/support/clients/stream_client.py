@@ -116,9 +116,11 @@ async def watch(
     return seen
 
 
-async def come_back(url: str, seen: Seen, query: str = "", timeout: float = 180.0) -> Seen:
+async def come_back(
+    url: str, seen: Seen, query: str = "", timeout: float = 180.0, headers: Mapping[str, str] | None = None
+) -> Seen:
     """Go on with the stream that `seen` began, from wherever it is, on the gateway at `url`."""
-    headers = {"last-event-id": seen.mark} if seen.mark else {}
+    headers = {**(headers or {}), **({"last-event-id": seen.mark} if seen.mark else {})}
     limit = aiohttp.ClientTimeout(total=timeout)
     seen.came_back.append(time.monotonic())
     async with (

@@ -15,7 +15,7 @@ from infctl.domain.errors import ConfigError
 from infctl_daemon.runtime.file_stamp import file_stamp
 from infctl_daemon.runtime.log import Logger, error_fields
 
-POLL_INTERVAL = 1.0  # a revoked key works for at most this long
+POLL_INTERVAL = 1.0  # a revoked key starts requests for at most this long
 
 
 class ApiKeyStore:
@@ -23,12 +23,13 @@ class ApiKeyStore:
 
     def __init__(self, path: Path | None, log: Logger) -> None:
         """Load the file. Raises ConfigError."""
-        self._path = path
+        self.path = path
         self._log = log
         self._secret = os.urandom(32)
         self._keys: dict[bytes, ApiKey] = {}
         self._certificates: dict[str, ApiKey] = {}
-        self._stamp = file_stamp(self._path)
+        self._ids: set[str] = set()
+        self._stamp = file_stamp(self.path)
         if path is not None:
             self._replace(_load(path))
 
@@ -40,24 +41,37 @@ class ApiKeyStore:
         """Return the entry for a certificate's CN. An unlisted CN gets no limits and no operator rights."""
         return self._certificates.get(name) or ApiKey(name)
 
+    async def find_missing(self, key_ids: set[str]) -> set[str]:
+        """Return those that the file lacks right now. None is missing from a file that is empty, invalid or gone."""
+        missing = key_ids - self._ids
+        if not missing or self.path is None:
+            return set()
+        try:
+            keys = await asyncio.to_thread(_load, self.path)
+            is_empty = not self.path.stat().st_size  # as for the whole time that `COMMAND > FILE` runs
+        except ConfigError, OSError:
+            return set()
+        return set() if is_empty else missing - {key.id for key in keys}
+
     async def run(self) -> None:
         """Poll the file for changes until cancelled."""
-        while self._path is not None:
+        while self.path is not None:
             await asyncio.sleep(POLL_INTERVAL)
-            if (stamp := file_stamp(self._path)) == self._stamp:
+            if (stamp := file_stamp(self.path)) == self._stamp:
                 continue
             self._stamp = stamp
             try:
-                keys = await asyncio.to_thread(_load, self._path)
+                keys = await asyncio.to_thread(_load, self.path)
             except ConfigError as error:
                 self._log.error("the new keys file cannot be used; keeping the previous keys", **error_fields(error))
                 continue
             self._replace(keys)
-            self._log.info("keys.read", file=str(self._path), keys=len(keys))
+            self._log.info("keys.read", file=str(self.path), keys=len(keys))
 
     def _replace(self, keys: list[ApiKey]) -> None:
         now = time.time()
         self._keys = {self._keyed_hash(key.digest): key for key in keys if key.digest}
+        self._ids = {key.id for key in keys}
         self._certificates = {key.name: key for key in keys if not key.digest}
         if expired := sorted({key.name for key in keys if key.expired(now)}):
             self._log.warning("the keys file contains expired keys", names=expired)

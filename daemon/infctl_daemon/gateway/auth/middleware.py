@@ -77,7 +77,7 @@ class AuthMiddleware:
             return
         if key.expired(time.time()):
             raise ClientError(ErrorType.UNAUTHORIZED, "this API key has expired", code="key_expired")
-        set_principal(request, Principal(key.name, key.operator, key.weight))
+        set_principal(request, Principal(key.name, key.operator, key.weight, key.id))
         if key.name not in self._usage:
             self._usage[key.name] = SharedUsage(self._usage_file, key.name) if self._usage_file else PrincipalUsage()
         rate_limiter = RateLimiter(key.limits, self._usage[key.name])

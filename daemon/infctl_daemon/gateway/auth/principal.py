@@ -7,11 +7,12 @@ from aiohttp import web
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """`name` is a valid name (`domain.ids`) and stays the same when keys are rotated."""
+    """`name` is a valid name (`domain.ids`) and stays the same when keys are rotated. `key_id` does not."""
 
     name: str
     operator: bool = False
     weight: float = 1.0
+    key_id: str = ""  # empty unless an API key authenticated it
 
     def may_access(self, owner: str) -> bool:
         return self.operator or self.name == owner

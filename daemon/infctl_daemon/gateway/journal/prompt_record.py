@@ -90,6 +90,7 @@ def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *
         resume=prepared.caller.options.resume,
         sync=sync,
         trace=str(prepared.caller.trace or ""),
+        key_id=prepared.caller.principal.key_id,
     )
 
 

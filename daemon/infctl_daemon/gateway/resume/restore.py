@@ -137,7 +137,8 @@ class Restorer:
             checked=len(tokens),
             deadline_setting=NO_PROGRESS if record.no_progress else f"x-infctl-deadline or {CAP}",
         )
-        caller = RequestContext(Principal(record.principal), options, trace=read_traceparent(prompt_record.trace))
+        principal = Principal(record.principal, key_id=prompt_record.key_id)
+        caller = RequestContext(principal, options, trace=read_traceparent(prompt_record.trace))
         stream = self.dispatcher.new_stream(state, job, served, (contract, record.contract_reason), caller)
         stream.started_ms = started_ms
         job.cached = record.cached_tokens

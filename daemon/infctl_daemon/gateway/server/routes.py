@@ -48,6 +48,7 @@ from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.retry_loop import RetryLoop
+from infctl_daemon.gateway.server.revocation import Revoker
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.streams.abort import ABORTED, ARRIVAL, Arrival
@@ -65,6 +66,7 @@ class ClientRoutes:
     context: GatewayContext
     table: RoutingWatcher
     auth: AuthMiddleware
+    revoker: Revoker
     pipeline: Pipeline
     retries: RetryLoop
     takeover: Takeover
@@ -87,6 +89,7 @@ class ClientRoutes:
             self._mark_relayed,
             self.usage.measure,
             self.auth.check,
+            self.revoker.guard,
             self._count_open_requests,
             self._relay,
         )

@@ -116,12 +116,12 @@ class UsageMeter(StreamObserver):
         if api is None or request.method not in ("POST", "PUT"):
             return await handler(request)
         usage = RequestUsage(started_at=stamp.now_text(), api=api)
-        is_authenticated = True
+        is_unauthorized = False
         try:
             return await handler(request)
         except ClientError as error:
             usage.set_error(error.error, error.code)
-            is_authenticated = error.error is not ErrorType.UNAUTHORIZED
+            is_unauthorized = error.error is ErrorType.UNAUTHORIZED
             raise
         except asyncio.CancelledError, ConnectionError:
             if CLIENT_REQUEST not in request:  # otherwise its client may come back
@@ -134,8 +134,9 @@ class UsageMeter(StreamObserver):
             usage.set_error(ErrorType.INTERNAL)
             raise
         finally:
-            if is_authenticated:
-                usage.key = principal_of(request).name
+            principal = principal_of(request)
+            if principal.key_id or not is_unauthorized:  # its key may have been revoked since it arrived
+                usage.key = principal.name
             self._end_response(request, usage)
 
     def _end_response(self, request: web.Request, usage: RequestUsage) -> None:
