@@ -22,6 +22,7 @@ from infctl_engine import (
     hooks,
     kv_running,
     kv_setup,
+    listeners,
     penalties,
     prefill_cost,
     publish_times,
@@ -57,7 +58,7 @@ def install() -> None:
 
     startup.keep_precompiled_headers()
     startup.make_cubin_folder_writable()
-    guarded = replay.HOOKS | startup.HOOKS
+    guarded = replay.HOOKS | startup.HOOKS | listeners.HOOKS
     guarded |= penalties.HOOKS if _mentions("sampling/penalties.py", "PenaltyStatePool") else penalties.HOOKS_0_5
     has_seeds = _mentions("sampling/sampling_batch_info.py", "sampling_seeds")
     hooks.NEEDED_BY["seed"] = seeds.HOOKS if has_seeds else seeds.HOOKS_0_5

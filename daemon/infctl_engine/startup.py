@@ -1,4 +1,4 @@
-"""Prepares and shortens an engine's start, and keeps the launch gate, which asks for no key, on loopback."""
+"""Prepares and shortens an engine's start."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any
 
 from infctl_engine.replay import Hooks, Original, log
 
-GATE_HOST = "127.0.0.1"
 GATE_POLL_SECONDS = 0.1  # SGLang's is 1 s
 
 
@@ -85,13 +84,6 @@ def _warm_up_compiler() -> None:
         log.exception("infctl: cannot warm up the compiler")
 
 
-def serve_gate(original: Original, *args: Any, **kwargs: Any) -> Any:
-    """If SGLang passes the address in another way, the daemon sees where the gate listens."""
-    if "host" in kwargs:
-        kwargs["host"] = GATE_HOST
-    return original(*args, **kwargs)
-
-
 def keep_output_cumulative(original: Original, cls: Any, args: Any, *more: Any, **kwargs: Any) -> Any:
     """Gateways and our routes read cumulative outputs. Those are only a default, and no flag asks for them."""
     args.incremental_streaming_output = False
@@ -101,5 +93,4 @@ def keep_output_cumulative(original: Original, cls: Any, args: Any, *more: Any, 
 HOOKS: Hooks = {
     "server_args.ServerArgs.from_cli_args": keep_output_cumulative,
     "distributed.gated_launch._GatedLaunchServer.__init__": prepare_gate,
-    "distributed.gated_launch._GatedLaunchServer.serve": serve_gate,
 }

@@ -132,12 +132,12 @@ def _tokenizer_timeout(spec: GroupSpec) -> dict[str, str]:
     return {"SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": str(_engine_timeout(spec))}
 
 
-def _loopback_interfaces(spec: GroupSpec, address: str) -> dict[str, str]:
-    """Keep the sockets of ranks off the network, if the engine deals with no other host."""
+def _loopback_interfaces(spec: GroupSpec) -> dict[str, str]:
+    """Keep the sockets of ranks off the network, if they have no peer on another host. The plugin follows gloo's."""
     loads_from_peer = value_of(spec.engine_args, "--load-format") == "remote_instance"
-    if address != LOOPBACK or len(spec.placement) > 1 or loads_from_peer:
+    if len(spec.placement) > 1 or loads_from_peer:
         return {}
-    return {name: "lo" for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME") if name not in os.environ}
+    return {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
 
 
 def _parallel_flags(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[str]:
@@ -250,7 +250,7 @@ def build(
     argv += ["--config", str(config)]
     argv += [argument for argument in _engine_args(spec, warn) if is_embedding or not spells(argument, AUTO_TRUNCATE)]
     env = {
-        **_loopback_interfaces(spec, address),
+        **_loopback_interfaces(spec),
         **_pair_timeouts(spec),
         **_tokenizer_timeout(spec),
         **group_env(spec),

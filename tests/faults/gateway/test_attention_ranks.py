@@ -12,6 +12,7 @@ from tests.faults.sglang.test_stateful_replay import START_S, spec_of
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.network.listeners import open_to_other_hosts
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1800)]
 
@@ -64,3 +65,4 @@ async def test_attention_ranks_on_sglang(tmp_path):
     spec["sim"] = [argument for argument in spec["sim"] if argument != "--sleep-on-idle"]
     async with running(tmp_path, ["a"], patience=START_S, **spec, **lenient_timers(tmp_path)) as cluster:
         await check_repeated_prompts(cluster)
+        assert not open_to_other_hosts(await cluster.tree("a"))

@@ -11,7 +11,7 @@ import pytest_asyncio
 from infctl.store.records.cluster import Generation
 from tests.support.clients.openai_load import LongStream
 from tests.support.clusters.cluster import Cluster, running
-from tests.support.clusters.standby import process_tree, wait_gone, wait_standby
+from tests.support.clusters.standby import process_tree, try_gate_without_key, wait_gone, wait_standby
 from tests.support.gpu.gpu_cluster import kill_daemon
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
@@ -39,6 +39,7 @@ async def test_standby_continues_streams_without_backoff(cluster: Cluster) -> No
     for _ in range(2):
         standby = await wait_standby(cluster, "a")
         assert (await cluster.read_record(cluster.keys.group_generation("a"), Generation)).launch != standby.launch
+        assert try_gate_without_key(standby.pid) == {401}
         stream = await LongStream(cluster.url, 40).started()
         assert await crash(cluster) == standby.launch
         assert (await cluster.tree("a"))[0].pid == standby.pid
@@ -128,13 +129,19 @@ async def test_starting_standby_is_used(tmp_path: Path) -> None:
         assert await crash(cluster) == standby.launch
 
 
+@pytest.mark.simulated
+async def test_a_standby_whose_gate_needs_no_key_is_ended(tmp_path: Path) -> None:
+    async with running(tmp_path, ["a"], sim=["--sim-plugin", "missing"], **SPEC) as cluster:
+        assert "the plugin did not load" in (await wait_standby(cluster, "a", "failed")).message
+        await cluster.apply_groups(["a"], sim=[], enginePlugin=False, **SPEC)
+        assert "spec.enginePlugin is false" in (await wait_standby(cluster, "a", "blocked")).message
+
+
 async def test_gate_stays_off_the_engine_address(tmp_path: Path) -> None:
     own = {"b": ["--sim-plugin", "missing"]}
     async with running(tmp_path, daemon=["--address", "127.0.0.2"], own=own, **SPEC) as cluster:
         processes = process_tree(await wait_standby(cluster, "a"))
         assert {socket.laddr.ip for process in processes for socket in process.net_connections()} == {"127.0.0.1"}
         assert "the plugin did not load" in (await wait_standby(cluster, "b", "failed")).message
-        await cluster.apply_groups(["b"], sim=[], enginePlugin=False, **SPEC)
-        assert "spec.enginePlugin is false" in (await wait_standby(cluster, "b", "blocked")).message
         cluster.processes["noded"].terminate()
         await wait_gone(processes)

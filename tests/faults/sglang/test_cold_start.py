@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.clusters.serve import Home, serving
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, need_sglang
+from tests.support.network.listeners import open_to_other_hosts
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.cold_start, pytest.mark.timeout(900)]
 
@@ -22,3 +23,5 @@ def test_unmodified_sglang_serves_with_the_plugin(tmp_path):
         assert response.raise_for_status().json()["usage"]["completion_tokens"] == 8
         (endpoint,) = json.loads(home.infctl("get", "endpoints", "-o", "json"))["items"]
         assert {"chat", "frames", "grammar", "seed"} <= set(endpoint["status"]["capabilities"])
+        assert home.scheduler(endpoint["metadata"]["name"]) in home.processes()
+        assert not open_to_other_hosts(home.processes())

@@ -30,6 +30,7 @@ from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.engines.real_engine import fast_start, need_sglang
 from tests.support.inputs.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, interrupted
+from tests.support.network.listeners import open_to_other_hosts
 from tests.support.network.proxy import Proxy, proxy_to
 from tests.support.processes.freezer import Freezer, a_freezer, freezers
 from tests.support.processes.leftovers import Footprint
@@ -42,6 +43,7 @@ pytestmark = [
 ]
 
 START_S = 900.0  # a minute on two free cores; others may use them, too
+IN_CLUSTER = ("--address", "127.0.0.2")  # stands for an address that other hosts reach
 TOKENS = 72
 FAULT_AT_TOKEN = 24
 MAX_GAP_S = 20.0  # on a busy machine; the engine itself notices a lost rank after half a minute, or never
@@ -66,7 +68,8 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
     a = free_engine_port()
     b = free_engine_port()
     args = (*engine.args, *ENGINE_ARGS, *THINKING_ARGS)
-    async with running(folder, ("a", "b"), sim=args, patience=START_S, ports={"a": a, "b": b}, **spec) as started:
+    ports = {"a": a, "b": b}
+    async with running(folder, sim=args, patience=START_S, ports=ports, daemon=IN_CLUSTER, **spec) as started:
         yield started
 
 
@@ -158,6 +161,11 @@ async def test_new_replicas_draw_different_samples(cluster: Cluster) -> None:
     first, second = [await watch(cluster.url, request, group=group) for group in ("a", "b")]
     assert len(first.ids) == len(second.ids) == 12
     assert first.ids != second.ids
+
+
+async def test_other_hosts_reach_only_the_http_port(cluster: Cluster) -> None:
+    (endpoint,) = await cluster.ready("a")
+    assert open_to_other_hosts(await cluster.tree("a")) == {endpoint.url.removeprefix("http://")}
 
 
 async def test_seed_does_not_depend_on_the_batch(cluster: Cluster) -> None:

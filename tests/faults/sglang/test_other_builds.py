@@ -11,6 +11,7 @@ from infctl.client.local.plan import Engine, Layout, profile
 from infctl_engine import (
     kv_running,
     kv_setup,
+    listeners,
     media,
     penalties,
     prefill_cost,
@@ -28,7 +29,8 @@ from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1200)]
 
 ALL = {"chat", "frames", "grammar", "packed_ids", "penalties", "seed", "stop_regex"}
-MODULES = (replay, penalties, seeds, startup, media, kv_running, kv_setup, prefill_cost, publish_times, slices)
+MODULES = (replay, penalties, seeds, startup, listeners, media)
+MODULES += (kv_running, kv_setup, prefill_cost, publish_times, slices)
 TARGETS = [target for module in MODULES for target in module.HOOKS]
 TARGETS.append("managers.tokenizer_manager.TokenizerManager.__init__")
 LOST_WITHOUT = {

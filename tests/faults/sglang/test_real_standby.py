@@ -7,7 +7,9 @@ import openai
 import pytest
 
 from tests.support.clusters.serve import Home, serving
+from tests.support.clusters.standby import try_gate_without_key
 from tests.support.engines.real_engine import REAL_MODEL, fast_python, need_sglang
+from tests.support.network.listeners import open_to_other_hosts
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -50,6 +52,8 @@ async def test_only_replica_survives_two_kills(tmp_path):
         expected = await stream_answers(home, lambda: None)
         for _ in range(2):
             standby = wait_for_standby(home)
+            assert try_gate_without_key(standby["pid"]) == {401}
+            assert not open_to_other_hosts(home.processes())
             assert await stream_answers(home, home.scheduler(GROUP).kill) == expected
             status = home.groups()[GROUP]
             assert (status["launch"], status["pid"]) == (standby["launch"], standby["pid"])

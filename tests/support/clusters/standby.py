@@ -1,5 +1,6 @@
 """Waits for a group's standby launch and its processes."""
 
+import httpx
 import psutil
 
 from infctl.store.records.cluster import StandbyStatus
@@ -29,6 +30,14 @@ async def find_next_launch(cluster: Cluster) -> psutil.Process:
 def process_tree(standby: StandbyStatus) -> list[psutil.Process]:
     main = psutil.Process(standby.pid)
     return [main, *main.children()]
+
+
+def try_gate_without_key(pid: int) -> set[int]:
+    """Return the statuses that another local user gets who tries to open the gate of the standby with this pid."""
+    argv = psutil.Process(pid).cmdline()
+    url = f"http://127.0.0.1:{argv[argv.index('--gated-launch-port') + 1]}/gate/activate"
+    attempts = ({}, {"authorization": "Bearer None"})
+    return {httpx.post(url, headers=headers, trust_env=False).status_code for headers in attempts}
 
 
 async def wait_gone(processes: list[psutil.Process]) -> None:

@@ -110,6 +110,18 @@ def test_multi_host_rank_and_rendezvous() -> None:
         build(group)
 
 
+def test_ranks_talk_on_loopback_unless_they_have_peers_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interfaces(**fields: Any) -> list[str | None]:
+        env = build(spec(tp=2, **fields), address="10.0.0.1", leader="10.0.0.1").env
+        return [env.get("GLOO_SOCKET_IFNAME"), env.get("NCCL_SOCKET_IFNAME")]
+
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "eth0")  # a host's setting for its groups on several hosts
+    assert interfaces() == interfaces(role="prefill") == ["lo", "lo"]
+    assert interfaces(env={"NCCL_SOCKET_IFNAME": "ib0"}) == ["lo", "ib0"]
+    assert interfaces(hosts=[Host(node="n1"), Host(node="n2")]) == [None, None]
+    assert interfaces(engine_args=["--load-format", "remote_instance"]) == [None, None]
+
+
 def test_an_engine_sees_the_gpus_of_its_group_in_the_order_of_the_bus() -> None:
     uuid = "GPU-5a3e2f40-0000-1111-2222-333344445555"
     command = build(spec(hosts=[Host(node="n1", gpus=[uuid])], env={"CUDA_VISIBLE_DEVICES": "7"}))

@@ -1,7 +1,10 @@
 """SGLang's launch gate, at which a standby waits after its imports and before it loads any weights.
 
-The gate asks for no key. SGLang serves it on the engine's address, and the engine plugin moves it to loopback.
+SGLang serves it to anyone, on the engine's address. The engine plugin moves it to loopback, and makes it ask for the
+launch's key.
 """
+
+from enum import Enum, auto
 
 import aiohttp
 
@@ -13,7 +16,13 @@ from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import ports
 
 TIMEOUT = aiohttp.ClientTimeout(total=3.0)
-EXPOSED = f"its launch gate has no key, and only the engine plugin keeps it on {LOOPBACK}"
+EXPOSED = "only the engine plugin keeps others from opening its launch gate"
+
+
+class Gate(Enum):
+    SILENT = auto()  # the launch is not there yet, or hangs
+    LOCKED = auto()
+    UNLOCKED = auto()
 
 
 def add_gate(context: NodeContext, launch: Launch) -> tuple[str, ...]:
@@ -31,21 +40,25 @@ def is_exposed(launch: Launch) -> bool:
     return launch.address != LOOPBACK and not ports.is_free(launch.gate_port, launch.address)
 
 
-async def is_waiting(context: NodeContext, launch: Launch) -> bool:
-    return await _request(context, launch, "GET", "/health")
+async def probe(context: NodeContext, launch: Launch) -> Gate:
+    """Ask the gate without the key, as any local user could."""
+    status = await _request(context, launch, "GET", "/health", {})
+    return {200: Gate.UNLOCKED, 401: Gate.LOCKED}.get(status, Gate.SILENT)
 
 
 async def release(context: NodeContext, launch: Launch) -> bool:
     """Let the launch load. Return False if it has not reached its gate yet. Raises StartFailed."""
     if is_exposed(launch):
         raise StartFailed(EXPOSED)
-    return await _request(context, launch, "POST", "/gate/activate")
+    key = {"authorization": f"Bearer {launch.api_key}"}
+    return await _request(context, launch, "POST", "/gate/activate", key) == 200
 
 
-async def _request(context: NodeContext, launch: Launch, method: str, path: str) -> bool:
+async def _request(context: NodeContext, launch: Launch, method: str, path: str, headers: dict[str, str]) -> int:
+    """Return the response's status, or 0 if there is none."""
     url = f"http://{LOOPBACK}:{launch.gate_port}{path}"
     try:
-        async with context.http.request(method, url, timeout=TIMEOUT) as response:
-            return response.status == 200
+        async with context.http.request(method, url, headers=headers, timeout=TIMEOUT) as response:
+            return response.status
     except aiohttp.ClientError, TimeoutError:
-        return False
+        return 0

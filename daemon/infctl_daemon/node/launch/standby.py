@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from infctl import __version__
-from infctl.config.host_address import LOOPBACK
 from infctl.domain.engine.flags import TOKENIZER_PATH, values_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.group.restart import RestartPolicy
@@ -38,6 +37,7 @@ SPEC_DELAY_SECONDS = 5.0  # after a daemon has listed the store, until its group
 POLL_SECONDS = 0.25
 INPUTS_POLL_SECONDS = 30.0
 LOADING_EARLY = "it loads while etcd does not answer, and serves once it is registered"
+PLUGIN_NOT_LOADED = f"{gate.EXPOSED}, but the plugin did not load"
 STOP_DEADLINE = 10.0
 RETRY_POLICY = RestartPolicy(first_delay=2.0, max_delay=600.0)
 
@@ -183,7 +183,7 @@ class Standby:
         has_gate = not self.is_loading and (self.launch is not None or not self._awaits_store)
         if has_gate and (conflict := find_conflict(hosts=len(spec.placement), dp=spec.dp, port=spec.port)):
             return conflict
-        if has_gate and self._context.address != LOOPBACK and (why_off := plugin.why_off(spec)):
+        if has_gate and (why_off := plugin.why_off(spec)):
             return f"{gate.EXPOSED}, but {why_off}"
         now = time.monotonic()
         if now >= self._spec_due_at and not expects_launch(self._group_state, now - self._phase_began):
@@ -260,7 +260,15 @@ class Standby:
             return  # the store cannot say whether it is outdated; `offer` will ask
         elif await self._is_outdated(launch, spec):
             await self._end("the spec, the model or the software has changed")
-        elif launch.tree is not None and not self.is_waiting and await gate.is_waiting(self._context, launch):
+        elif launch.tree is not None and not self.is_waiting:
+            await self._check_gate(launch)
+
+    async def _check_gate(self, launch: Launch) -> None:
+        assert launch.tree is not None
+        found = await gate.probe(self._context, launch)
+        if found is gate.Gate.UNLOCKED:
+            await self._fail(PLUGIN_NOT_LOADED)
+        elif found is gate.Gate.LOCKED:
             await launch.tree.scan(deep=True)
             launch.tree.loading = False
             self.seconds_to_gate = time.time() - launch.started
@@ -275,7 +283,7 @@ class Standby:
         if self.is_waiting or launch.loads_early:
             return ""
         if launch.tree is not None and gate.is_exposed(launch):
-            return f"{gate.EXPOSED}, but the plugin did not load"
+            return PLUGIN_NOT_LOADED
         if time.monotonic() > self._gate_deadline:
             return f"it did not reach its launch gate within {launch.spec.restart.load_deadline:g} s"
         return ""
@@ -303,7 +311,7 @@ class Standby:
                 return ""
             await launch.tree.scan()
             failure = self._find_failure(launch)
-            if not failure and self.is_waiting and not await gate.is_waiting(self._context, launch):
+            if not failure and self.is_waiting and await gate.probe(self._context, launch) is gate.Gate.SILENT:
                 failure = "its launch gate does not respond"
             if failure:
                 await self._fail(failure)
