@@ -24,7 +24,7 @@ class ToolOutcomeUnknown(ToolError):
 
 
 class ToolResultOmitted(ToolError):
-    """An earlier run succeeded, but its result was too large to record, or not JSON."""
+    """An earlier run succeeded, but its result was too large to record, not JSON, or lost in a restore."""
 
 
 class ToolResultNotRecorded(ToolError):

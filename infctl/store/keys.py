@@ -222,6 +222,11 @@ class Keys:
         """The URL of the gateways' Valkey. It is below `format`, which the roles of every release cover."""
         return f"{self.format}/request-store"
 
+    @property
+    def lost_history(self) -> str:
+        """Below `format`, which daemons and gateways may write."""
+        return f"{self.format}/lost-history"
+
     # below `responses/`, which only gateways may read; no request's id starts with '@'
     def response_index(self, principal: str) -> str:
         return f"{self.root}responses/@index.{principal}/"
@@ -252,8 +257,17 @@ class Keys:
         """Return the prefix of a call's record and of its executor's lease."""
         return f"{self.tool_calls_of(key.request, principal)}{key}/"
 
+    @property
+    def all_tool_data(self) -> str:
+        return f"{self.root}tool-data/"
+
     def tool_data(self, key: ToolKey, principal: str) -> str:
-        return f"{self.root}tool-data/{key}/{principal}"
+        return f"{self.all_tool_data}{key}/{principal}"
+
+    @property
+    def tool_history(self) -> str:
+        """Its version counts the ledger's writes. It is never deleted."""
+        return f"{self.root}tools/history"
 
     def tool_run(self, request: str, principal: str) -> str:
         """Return the key that all runs of one idempotency key share, because their ids end alike."""

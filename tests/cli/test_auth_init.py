@@ -16,6 +16,7 @@ from infctl.domain.tools.execution import Claim, State
 from infctl.domain.tools.key import ToolKey
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
+from infctl.store.lost_history import record_loss
 from infctl.store.records.cluster import GroupSpec, NodeStatus, PoolSpec
 from infctl.store.records.tools import ToolData
 from infctl.store.roles import Role
@@ -135,8 +136,9 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
 
         gateway = stores[Role.GATEWAY]
         key = ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
-        ledger = ToolLedger(gateway, KEYS, LedgerSpace(gateway, KEYS, DEFAULTS.tools, make_budget(gateway)))
-        await ledger.claim(key, "amy", Claim("c", "pay", "digest"), "private", 3600)
+        space = LedgerSpace(gateway, KEYS, DEFAULTS.tools, make_budget(gateway))
+        ledger = ToolLedger(gateway, KEYS, space, lambda: record_loss(gateway, KEYS, 0))
+        await ledger.claim(key, "amy", Claim("c", "pay", "digest", idempotent=True), "private", 3600)
         await ledger.renew(key, "amy", "c")
         await ledger.record(key, "amy", "c", State.UNKNOWN, ToolData())
         code, out, _ = await infctl("viewer", "tools", "show", str(key))

@@ -384,7 +384,8 @@ class Components:
         bounds = settings.access.bounds
         requests = self.requests
         space = LedgerSpace(store, context.keys, settings.tools, self._etcd_budget)
-        guard = RewindGuard(store, context.keys, space)
+        ledger = ToolLedger(store, context.keys, space, table.confirm_history, checks_runs=self._valkey is not None)
+        guard = RewindGuard(store, context.keys, space, table.confirm_history)
         responder = Responder(
             context=context, requests=requests, poller=self.poller, tracer=self.tracer, keep_alive=settings.keep_alive,
             always_ids=settings.always_ids, guard=guard,
@@ -478,7 +479,7 @@ class Components:
             ),
             names=names,
             responses=ResponsesRoutes(responses, retries),
-            tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
+            tools=ToolRoutes(ledger),
             operator=OperatorRoutes(
                 table, self._make_session(0, 64, self._engine_ssl), access, Aborter(requests, peers, table)
             ),

@@ -15,10 +15,11 @@ from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put
 from infctl.store.codec import Record, encode, try_decode
 from infctl.store.fault_notice import withdrawal_ops
 from infctl.store.keys import Keys
+from infctl.store.lost_history import record_loss
 from infctl.store.records.cluster import EndpointRecord, Generation, GroupSpec, LaunchRecord
 from infctl.store.records.controller import ControllerPause
 from infctl.store.records.intents import Hold, Intent
-from infctl.store.stamp import now_text, text_of
+from infctl.store.stamp import now_ms, now_text, text_of
 from infctl_daemon.node.cluster.watcher import RETRY_SECONDS
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.adopt import AdoptionFailed, check_living
@@ -57,7 +58,7 @@ class History:
         version = (await store.txn([], [Put(self._key, encode(Record())), Get(self._key)])).gets[0][0].version
         store.require(self._key, version)
         with contextlib.suppress(OSError):  # an older count only hides the loss of the latest changes
-            await asyncio.to_thread(self._context.state.save_history, version)
+            await asyncio.to_thread(self._context.state.save_history, version, now_ms())
 
     async def check(self) -> None:
         """Repair the store if it lacks something that this node has written. Raises StoreError."""
@@ -70,6 +71,7 @@ class History:
             registered = _decode(Generation, kv) if kv else Generation(generation=0, launch="")
             self._is_lost |= registered is not None and registered.generation < state.generation
         if self._is_lost:
+            await record_loss(context.store, context.keys, context.state.node.history_at_ms)
             await self._repair(states)
             await self._count_change()
         elif counter:

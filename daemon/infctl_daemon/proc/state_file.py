@@ -108,6 +108,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     lease: int = 0
     drilled: float = 0.0
     history: int = 0  # the version of the node's history key
+    history_at_ms: float = 0.0  # when etcd had that version
 
 
 def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
@@ -189,8 +190,8 @@ class StateFile:
     def save_drilled(self, at: float) -> None:
         self._update_node(drilled=at)
 
-    def save_history(self, version: int) -> None:
-        self._update_node(history=version)
+    def save_history(self, version: int, at_ms: float) -> None:
+        self._update_node(history=version, history_at_ms=at_ms)
 
     def _update_node(self, **fields: float) -> None:
         with self._node_lock:

@@ -37,6 +37,7 @@ _OPTIONS = [
 ]
 
 _CLOSE_GRACE_S = 10.0
+_STREAMS = ("Watch", "LeaseKeepAlive", "Snapshot")
 
 
 class Member:
@@ -65,7 +66,7 @@ class Member:
             if self._channel is None:
                 self._channel = self._open()
             path, request, response = RPCS[rpc]
-            make_stub = self._channel.stream_stream if rpc in ("Watch", "LeaseKeepAlive") else self._channel.unary_unary
+            make_stub = self._channel.stream_stream if rpc in _STREAMS else self._channel.unary_unary
             self._stubs[rpc] = make_stub(
                 path,
                 request_serializer=message(request).SerializeToString,

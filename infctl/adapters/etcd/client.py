@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Sequence
-from typing import Any
+from typing import IO, Any
 
 import grpc.aio
 
@@ -239,6 +239,25 @@ class EtcdStore:
         `physical` waits until it is removed from the file, which a defragmentation needs to free space.
         """
         await self.call("Compact", message("CompactionRequest")(revision=revision, physical=physical), timeout)
+
+    async def download(self, file: IO[bytes], *, timeout: float) -> None:
+        """Write the current member's database and then its SHA-256, as `etcdctl snapshot save` does."""
+        member = self._get_member()
+
+        async def send_request() -> AsyncIterator[Any]:
+            yield message("SnapshotRequest")()
+
+        call = member.stream("Snapshot", send_request(), timeout)
+        try:
+            async for response in call:
+                file.write(response.blob)
+        except grpc.aio.AioRpcError as error:
+            raise member.failure(error.code().name, error.details() or "") from None
+        except asyncio.CancelledError:
+            self._raise_if_cancelled_by_grpc()
+            raise
+        finally:
+            call.cancel()
 
     async def status(self, *, timeout: float = 5.0) -> StoreStatus:
         """Return the current member's status; its revision may lag.

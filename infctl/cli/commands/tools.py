@@ -28,8 +28,9 @@ MAX_RESULT_BYTES = 64 << 10  # bytes
 
 HELP = """Inspect the tool calls that clients have claimed, and resolve those whose outcome is unknown.
 
-A call's outcome is unknown if its executor died or raised an error after claiming it. It is not run again until you
-resolve it, unless its tool is idempotent or has a compensation hook.
+A call's outcome is unknown if its executor died or raised an error after claiming it, or if etcd has been restored
+since it was made. It is not run again until you resolve it, unless its tool is idempotent or has a compensation
+hook.
 """
 LS = """List tool executions, newest first.
 

@@ -11,9 +11,9 @@ from infctl.domain.errors import Conflict, NotFound, UsageError
 from infctl.domain.tools.execution import State, resolve
 from infctl.domain.tools.key import parse_key
 from infctl.ports.store import Compare, Put, Store
-from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.codec import BadRecord, encode
 from infctl.store.keys import Keys
-from infctl.store.records.tools import RECORD, ToolData, ToolEntry, calls_in, decode_entry
+from infctl.store.records.tools import RECORD, ToolData, ToolEntry, calls_in, decode_data, decode_entry
 from infctl.store.stamp import now_text
 
 
@@ -46,7 +46,7 @@ async def find_call(store: Store, keys: Keys, name: str, principal: str) -> Tool
 async def read_data(store: Store, keys: Keys, entry: ToolEntry) -> ToolData:
     """Return a call's arguments and result. Raises StoreError and BadRecord."""
     kv = await store.get(keys.tool_data(entry.key, entry.principal))
-    return decode(ToolData, kv.value) if kv else ToolData()
+    return decode_data(entry, kv)
 
 
 def encode_resolved(entry: ToolEntry, outcome: State) -> bytes:

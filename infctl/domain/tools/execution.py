@@ -1,7 +1,7 @@
 """Decides who may run a tool call, and whose outcome is recorded.
 
 Invariant: a call is granted again only if its tool is idempotent, its executor has a compensation hook, or an operator
-has released it. A recorded success or failure is final.
+has released it. A recorded success or failure is final. A call whose claim etcd may have lost counts as unknown.
 """
 
 from dataclasses import dataclass, replace
@@ -84,6 +84,13 @@ def grant(execution: Execution | None, claim: Claim, *, leased: bool) -> Executi
     return Execution(
         execution.name, execution.digest, idempotent, State.RUNNING, claim.id, action, execution.attempts + 1
     )
+
+
+def assume_unknown(execution: Execution | None, claim: Claim) -> Execution:
+    """Return what to assume of a call that may have been granted since `execution` was written."""
+    if execution is None:
+        return Execution(claim.name, claim.digest, claim.idempotent, State.UNKNOWN, "", Action.NONE, 0)
+    return replace(execution, state=State.UNKNOWN) if execution.state is State.RELEASED else execution
 
 
 def finish(execution: Execution, claim: str, outcome: State) -> Execution | Refusal:

@@ -7,7 +7,7 @@ from typing import Any
 from infctl.domain.tools.execution import Execution, State
 from infctl.domain.tools.key import ToolKey, parse_key
 from infctl.ports.store import KeyValue
-from infctl.store.codec import Record, Stored, decode_stored
+from infctl.store.codec import Record, Stored, decode, decode_stored
 from infctl.store.keys import Keys
 
 # the keys under `Keys.tool_call`
@@ -67,6 +67,13 @@ def calls_in(keys: Keys, kvs: Sequence[KeyValue]) -> list[tuple[ToolKey, str, Ke
         if suffix == RECORD and (key := parse_key(name)):
             calls.append((key, principal, kv, leases.get(kv.key.removesuffix(RECORD), 0)))
     return calls
+
+
+def decode_data(entry: ToolEntry | None, kv: KeyValue | None) -> ToolData:
+    """A snapshot keeps the call's record, but not its data. Raises BadRecord."""
+    if kv is None:
+        return ToolData(result_omitted=entry is not None and entry.state is State.SUCCEEDED)
+    return decode(ToolData, kv.value)
 
 
 def decode_entry(key: ToolKey, principal: str, record: KeyValue, lease: int) -> ToolEntry:

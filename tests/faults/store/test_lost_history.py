@@ -1,7 +1,8 @@
-"""A restored or wiped etcd stops no engine and fails no request, whichever process restarts first."""
+"""A restored or wiped etcd stops no engine, fails no request and repeats no tool call, whatever restarts first."""
 
 import asyncio
 import json
+import os
 import shutil
 import signal
 
@@ -9,8 +10,11 @@ import pytest
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
+from infctl.domain.ids import stream_id
+from infctl.sdk import AsyncClient, ToolOutcomeUnknown
 from infctl.store.codec import encode
 from infctl.store.records.cluster import Host
+from infctl.store.stamp import now_ms
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clients.traffic import traffic
 from tests.support.clusters.cluster import BIN
@@ -60,6 +64,18 @@ async def find_differences(cluster):
     return [check["message"] for check in json.loads(out)["checks"] if check["check"] == "restore"]
 
 
+async def run_tool(cluster, key=None):
+    """Return the call's key, if it has run."""
+    async with AsyncClient(cluster.url, retries=20) as client:
+        tool = client.tool(name="pay")(lambda key: key)
+        return await tool(key or f"call_{stream_id(int(now_ms()), os.urandom(11))}_0")
+
+
+async def assert_not_run_again(cluster, key):
+    with pytest.raises(ToolOutcomeUnknown, match="lost history"):
+        await run_tool(cluster, key)
+
+
 @pytest.mark.long  # CI restores such a snapshot in tests/root/test_cluster_life.py
 @pytest.mark.parametrize("how", ["older", "bumped", "gateway first"])
 async def test_a_snapshot_from_before_a_rollout(tmp_path, how):
@@ -69,6 +85,7 @@ async def test_a_snapshot_from_before_a_rollout(tmp_path, how):
         await cluster.apply_pool(2, template)
         groups = await cluster.settled()
         endpoints = await cluster.ready(*groups)
+        paid = await run_tool(cluster)
         if how == "bumped":
             await bump_backup(cluster)
         if how == "gateway first":
@@ -94,6 +111,7 @@ async def test_a_snapshot_from_before_a_rollout(tmp_path, how):
             else:
                 await restore(cluster)
             await assert_registered_again(cluster, endpoints)
+            await assert_not_run_again(cluster, paid)
             assert len((await stream).ids) == 400
             differences = await find_differences(cluster)
             assert all(f"group/{group} runs on" in str(differences) for group in groups), differences
@@ -114,10 +132,12 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
         await cluster.store.put(cluster.keys.group_spec("a"), encode(spec))
         endpoints = await cluster.ready("a", timeout=120)
         peer_key = (await cluster.store.get(cluster.keys.peer_key)).value
+        paid = await run_tool(cluster)
         async with traffic(cluster.url, 3.0) as load:
             cluster.daemons["n2"].signal(signal.SIGSTOP)  # the owner is back before its member
             try:
                 await restore(cluster)
+                await assert_not_run_again(cluster, paid)
                 await assert_registered_again(cluster, endpoints)
                 assert "pool/tiny was missing" in str(await find_differences(cluster))
                 assert (await cluster.endpoint("a")).state == "ready"
@@ -125,6 +145,13 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
                 cluster.daemons["n2"].signal(signal.SIGCONT)
             assert (await until(lambda: cluster.store.get(cluster.keys.peer_key), 30, "the peer key")).value == peer_key
             await assert_registered_again(cluster, endpoints)
+
+            back_up(cluster)  # only a claim gets lost, and the revision does not show it
+            paid = await run_tool(cluster)
+            await bump_backup(cluster)
+            await restore(cluster)
+            await assert_not_run_again(cluster, paid)
+            assert await run_tool(cluster)
         assert not load.failures
 
 

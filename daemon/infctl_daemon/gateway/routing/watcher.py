@@ -6,18 +6,20 @@ After etcd has lost history, the launches that it lacks stay in the table for as
 """
 
 import asyncio
+import contextlib
 import math
 from collections.abc import AsyncIterator, Callable, Mapping
 
 import structlog
 
 from infctl.domain.backoff import backoff
-from infctl.domain.errors import Compacted, ConfigError, StoreError
+from infctl.domain.errors import Compacted, ConfigError, StoreError, StoreUnavailable
 from infctl.domain.routing.spares import Spares
 from infctl.ports.store import Alive, Events, Interrupted, KeyValue, Relist, Store, WatchItem
 from infctl.store import stamp
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
+from infctl.store.lost_history import record_loss
 from infctl.store.pool_revisions import stored_settings
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl.store.records.controller import PoolStatus
@@ -57,6 +59,7 @@ class RoutingWatcher(RoutingTable):
         self._interrupted: set[str] = set()
         self._listed = False
         self._forgotten: set[str] = set()  # the groups whose running launch etcd has lost
+        self._lost_after_ms: float | None = None  # when etcd was last intact, until it has a record of the loss
         self._probed_by = 0.0  # when each of those has had time to answer
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
         self._daemons = daemons  # has tokenizers that this host lacks, and notices that etcd lacks
@@ -99,10 +102,21 @@ class RoutingWatcher(RoutingTable):
         """Assume that every model is served until the table is loaded."""
         return not self.source or super().serves(model)
 
+    @property
+    def _fresh_at_ms(self) -> float:
+        return stamp.now_ms() - (asyncio.get_running_loop().time() - self.fresh_at) * 1000.0
+
+    async def confirm_history(self) -> None:
+        """Tell etcd of any history that we know it to have lost. Raises StoreError."""
+        if self.source == "snapshot":
+            raise StoreUnavailable("this gateway has not reached it since its start")
+        if self._lost_after_ms is not None:
+            await record_loss(self._store, self._keys, self._lost_after_ms)
+            self._lost_after_ms = None
+
     def capture(self) -> Snapshot:
         """Return a snapshot of the table, dated when etcd last confirmed it."""
-        age_ms = (asyncio.get_running_loop().time() - self.fresh_at) * 1000.0
-        taken_ms = stamp.now_ms() - age_ms
+        taken_ms = self._fresh_at_ms
         return Snapshot(
             cluster=self._keys.cluster,
             cluster_id=self.cluster_id,
@@ -124,6 +138,7 @@ class RoutingWatcher(RoutingTable):
             tasks.create_task(self._keep_watching())
             while True:
                 await self._store.wait_replaced()
+                self._lost_after_ms = self._fresh_at_ms
                 await asyncio.sleep(PROBE_INTERVAL)  # calls to the old database end meanwhile
                 self._store.accept_replacement()
 
@@ -147,6 +162,8 @@ class RoutingWatcher(RoutingTable):
             logged_reason = ""
             self.source = "store"
             self.ready.set()
+            with contextlib.suppress(StoreError):  # the next claim of a tool call tries again
+                await self.confirm_history()
             if self._forgotten:
                 self._mark_interrupted("")
                 await asyncio.sleep(PROBE_INTERVAL)
@@ -242,6 +259,7 @@ class RoutingWatcher(RoutingTable):
                 await self._restore(snapshot, proven=True)
         if self.source and (self.cluster_id != self._store.cluster_id or first.revision < self.revision):
             self.unverified.note_restore()
+            self._lost_after_ms = self._fresh_at_ms
         self._follow_lost_history(generations)
         outdated = {key(group) for group in self._forgotten for key in (keys.endpoint, keys.secret)}
         for prefix, listing in listings.items():
@@ -270,6 +288,7 @@ class RoutingWatcher(RoutingTable):
             message = f"etcd has lost history: it lacks {', '.join(record.launch for record in lost[:5])}"
             log.error("store.replaced", message=message, hint="see infctl doctor")
             self.on_replaced(message)
+            self._lost_after_ms = self._fresh_at_ms
             self._probed_by = self.now() + PROBE_TTL_SECONDS
         self._forgotten.clear()
         for record in lost:

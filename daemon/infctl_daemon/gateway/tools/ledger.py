@@ -1,24 +1,37 @@
 """The ledger of tool executions in etcd. `domain.tools.execution` has its rules.
 
 Invariant: a claim is granted only after etcd has confirmed it, and every write is conditional on the record that was
-read. A gateway keeps no state about a call, so any gateway serves any step.
+read. A gateway keeps no state about a call, so any gateway serves any step. After etcd has lost history, no call
+from before that counts as unclaimed (ADR 45).
 """
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from infctl.domain.errors import LeaseLost, StoreError
+from infctl.domain.ids import made_at
 from infctl.domain.request.events import ErrorType
-from infctl.domain.tools.execution import Claim, Refusal, State, finish, grant
+from infctl.domain.tools.execution import Claim, Refusal, State, assume_unknown, finish, grant
 from infctl.domain.tools.key import ToolKey
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Store
 from infctl.store.codec import Record, Stored, decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records.tools import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, ToolRun, calls_in, decode_entry
+from infctl.store.lost_history import LostHistory
+from infctl.store.records.tools import (
+    LEASE,
+    RECORD,
+    ToolData,
+    ToolEntry,
+    ToolRecord,
+    ToolRun,
+    calls_in,
+    decode_data,
+    decode_entry,
+)
 from infctl.store.stamp import now_text
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
@@ -28,26 +41,36 @@ from infctl_daemon.gateway.tools.space import LedgerSpace
 
 MAX_TRIES = 5  # of a write that loses a race
 RECORD_BYTES = 400 + 2 * KEY_BYTES  # of a call, without its data
+LOST_CLAIM = "etcd has lost history since the call was made, so the ledger cannot tell whether it has run"
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """All that etcd holds about a call at `revision`. `restarted`: its request was replaced by another one."""
+    """All that etcd holds about a call at `revision`.
+
+    `restarted`: its request was replaced by another one. `may_lack_claim`: etcd has lost history since the call's last
+    write, or since its request was made if it has no record.
+    """
 
     entry: ToolEntry | None
     data: ToolData
     restarted: bool
+    may_lack_claim: bool
     counts: Sequence[KeyValue]
     revision: int
 
 
 @dataclass(eq=False)
 class ToolLedger:
-    """Its methods raise ClientError, StoreError and BadRecord. `checks_runs`: idempotency keys may get lost."""
+    """Its methods raise ClientError, StoreError and BadRecord. `checks_runs`: idempotency keys may get lost.
+
+    `confirm_history` returns once etcd knows of any loss that this gateway has noticed.
+    """
 
     store: Store
     keys: Keys
     space: LedgerSpace
+    confirm_history: Callable[[], Awaitable[None]]
     checks_runs: bool = False
 
     async def claim(
@@ -55,21 +78,23 @@ class ToolLedger:
     ) -> tuple[ToolEntry, ToolData]:
         """Return the call after the claim. The claim was granted if the execution is `held_by` it."""
         for _ in range(MAX_TRIES):
+            await self.confirm_history()
             reading = await self._read(key, principal)
             current = reading.entry
-            execution = grant(
-                current.record.execution if current else None, claim, leased=bool(current and current.lease)
-            )
+            recorded = current.record.execution if current else None
+            assumed = assume_unknown(recorded, claim) if reading.may_lack_claim else recorded
+            execution = grant(assumed, claim, leased=bool(current and current.lease))
             if isinstance(execution, Refusal):
                 message = f"{key} was claimed for another tool or with other arguments"
                 raise ClientError(ErrorType.CONFLICT, message, code="tool_call_mismatch")
-            if current and not execution.held_by(claim.id):
+            is_granted = execution.held_by(claim.id)
+            if current and execution == recorded and not is_granted:
                 return current, reading.data
             compares, ops = ([], []) if current else await self._admit(key, principal, reading)
             if not self.space.budget.has_room(principal, RECORD_BYTES + len(arguments), started=bool(current)):
                 raise LedgerFull(BudgetExceeded(principal).message)
             now = now_text()
-            data = ToolData(arguments=arguments)
+            data = ToolData(arguments=arguments, error="" if is_granted else LOST_CLAIM)
             record = ToolRecord(
                 execution=execution,
                 lease_seconds=lease_seconds,
@@ -130,13 +155,17 @@ class ToolLedger:
             Get(self.keys.tool_data(key, principal)),
             Get(self.keys.tool_restart(key.request, principal)),
             Get(self.keys.tool_counts(principal), prefix=True),
+            Get(self.keys.lost_history),
         ]
         reply = await self.store.txn([], reads)
-        call_kvs, data, restarted, counts = reply.gets
+        call_kvs, data, restarted, counts, losses = reply.gets
         entry = next((decode_entry(*call) for call in calls_in(self.keys, call_kvs)), None)
-        return Reading(
-            entry, decode(ToolData, data[0].value) if data else ToolData(), bool(restarted), counts, reply.revision
-        )
+        if entry:
+            may_lack_claim = any(entry.stored.mod_revision < loss.mod_revision for loss in losses)
+        else:
+            may_lack_claim = is_older_than_loss(key.request, losses)
+        tool_data = decode_data(entry, data[0] if data else None)
+        return Reading(entry, tool_data, bool(restarted), may_lack_claim, counts, reply.revision)
 
     async def _read_existing(self, key: ToolKey, principal: str) -> tuple[ToolEntry, Reading]:
         reading = await self._read(key, principal)
@@ -192,13 +221,16 @@ class ToolLedger:
             Put(call_key + RECORD, stored.encode(record), retention_lease),
             Put(self.keys.tool_data(key, principal), value, retention_lease),
             Put(call_key + LEASE, encode(Record()), lease) if lease else Delete(call_key + LEASE),
+            Put(self.keys.tool_history, encode(Record())),
         ]
         try:
             unchanged = Compare.unchanged(call_key + RECORD, stored.mod_revision)
-            reply = await self.store.txn([unchanged, *compares], [*writes, *ops])
+            reply = await self.store.txn([unchanged, *compares], [*writes, *ops, Get(self.keys.tool_history)])
         except LeaseLost:
             self.space.lease_lost()
             return None
+        if reply.succeeded:  # so that we notice the loss of this write, even if nothing else has changed
+            self.store.require(self.keys.tool_history, reply.gets[0][0].version)
         previous_lease = current.lease if current else 0
         unused_lease = previous_lease if reply.succeeded else lease
         if unused_lease:
@@ -206,6 +238,11 @@ class ToolLedger:
                 await self.store.revoke(unused_lease, timeout=1.0)
         written = ToolEntry(key, principal, Stored(record, stored.unknown, reply.revision), lease)
         return written if reply.succeeded else None
+
+
+def is_older_than_loss(request: str, losses: Sequence[KeyValue]) -> bool:
+    """`losses` has the key `Keys.lost_history`, if it exists. Raises BadRecord."""
+    return any(made_at(request) <= decode(LostHistory, loss.value).at_ms for loss in losses)
 
 
 def _claim_lost_error(current: ToolEntry) -> ClientError:

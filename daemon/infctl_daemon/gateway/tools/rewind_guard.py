@@ -5,6 +5,7 @@ New output could repeat the call under another key, and its effect with it. Only
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from infctl.domain.errors import LeaseLost, StoreDenied
@@ -22,6 +23,7 @@ from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from infctl_daemon.gateway.tools.errors import LedgerFull, ledger_errors
+from infctl_daemon.gateway.tools.ledger import is_older_than_loss
 from infctl_daemon.gateway.tools.space import LedgerSpace
 
 REPLACES = "x-infctl-replaces"
@@ -29,11 +31,12 @@ REPLACES = "x-infctl-replaces"
 
 @dataclass(eq=False)
 class RewindGuard:
-    """Its checks raise ClientError, also if etcd is unavailable."""
+    """Its checks raise ClientError, also if etcd is unavailable. `confirm_history` is as for the ledger."""
 
     store: Store
     keys: Keys
     space: LedgerSpace
+    confirm_history: Callable[[], Awaitable[None]]
 
     async def check_rewind(self, request: ClientRequest) -> None:
         """Refuse to replace output that a client has received."""
@@ -67,6 +70,12 @@ class RewindGuard:
             raise LedgerFull(BudgetExceeded(principal).message)
         self.space.charge(principal, 2 * KEY_BYTES)
         with ledger_errors(), contextlib.suppress(StoreDenied, LedgerFull):  # claims then fail anyway
+            await self.confirm_history()
+            if is_older_than_loss(earlier, (await self.store.range(self.keys.lost_history)).kvs):
+                raise _claimed_error(
+                    f"etcd has lost history, so the tool calls of request {earlier} may have been claimed, and it "
+                    "cannot be restarted; send a new request with the calls that you have run and their results"
+                )
             counts = (await self.store.range(self.keys.tool_counts(principal))).kvs
             reservation = await self.space.reserve(principal, counts)
             calls = self.keys.tool_calls_of(earlier, principal)
@@ -92,10 +101,13 @@ def _tools_of(batch: RequestBatch) -> ParserOptions | None:
 
 
 def _refusal(key: ToolKey, action: str) -> ClientError:
-    message = (
+    return _claimed_error(
         f"the tool call {key} was claimed, so request {key.request} cannot be {action}; "
         "send a new request with that call and its result"
     )
+
+
+def _claimed_error(message: str) -> ClientError:
     error = ClientError(ErrorType.CONFLICT, message, code="tool_call_claimed")
     error.headers = {"x-should-retry": "false"}  # OpenAI's and Anthropic's clients would retry a 409
     return error

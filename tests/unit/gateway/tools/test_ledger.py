@@ -12,11 +12,14 @@ from types import SimpleNamespace
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
+from infctl.client.ops.tools import find_call, resolve_call
 from infctl.config.security.access import Access
 from infctl.domain.errors import StoreDenied, UsageError
 from infctl.domain.ids import stream_id
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.tool_formats import call_id
+from infctl.domain.tools.execution import State
+from infctl.ports.store import Delete
 from infctl.sdk import (
     RUN_AGAIN,
     AsyncClient,
@@ -31,6 +34,9 @@ from infctl.sdk import (
     ToolResultOmitted,
 )
 from infctl.sdk.session import StreamRequest, StreamSession
+from infctl.store.lost_history import record_loss
+from infctl.store.records.tools import ToolData
+from infctl_daemon.gateway.errors import ClientError
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import DEFAULTS, in_process
 
@@ -45,6 +51,7 @@ class Scene:
     def __init__(self, gateway, http, client):
         self.gateway = gateway
         self.store = gateway.store
+        self.keys = gateway.context.keys
         self.http = http
         self.client = client
         self.key = new_key()
@@ -62,6 +69,14 @@ class Scene:
     async def lose_executors(self):
         for lease in await self.leases():
             self.store.expire(lease)
+
+    async def lose(self, prefix):
+        await self.store.txn([], [Delete(prefix, prefix=True)])
+        await record_loss(self.store, self.keys, time.time() * 1000)
+
+    async def release(self):
+        entry = await find_call(self.store, self.keys, self.key, "")
+        await resolve_call(self.store, self.keys, entry, State.RELEASED, ToolData(), "")
 
     def tool(self, outcome="paid", **options):
         async def pay(key, invoice):
@@ -158,6 +173,42 @@ async def test_after_a_lost_executor(scene, first, options, result, runs):
     assert len(scene.runs) == runs
 
 
+async def test_a_call_whose_claim_etcd_has_lost_waits_for_an_operator(scene):
+    pay = scene.tool()
+    await pay(scene.key, invoice=1)
+    await scene.lose(scene.keys.root)
+    for _ in range(2):
+        with pytest.raises(ToolOutcomeUnknown, match="lost history"):
+            await pay(scene.key, invoice=1)
+        assert scene.runs == [scene.key]
+        await scene.release()
+        await scene.lose(scene.keys.all_tool_data)  # the released call may have run since this snapshot
+    with pytest.raises(ToolOutcomeUnknown):
+        await pay(scene.key, invoice=1)
+    await scene.release()
+    assert await pay(scene.key, invoice=1) == "paid"
+    assert await pay(new_key(age=-1), invoice=1) == "paid"
+
+
+async def test_after_lost_history_a_hook_decides_and_no_old_request_restarts(scene):
+    await scene.lose(scene.keys.root)
+    assert await scene.tool(compensate=lambda key, invoice: "found")(scene.key, invoice=1) == "found"
+    assert not scene.runs
+    batch = SimpleNamespace(parsing=ParserOptions(tools=[{}]))
+    with pytest.raises(ClientError) as refusal:
+        await scene.gateway.pipeline.guard.restart(batch, "anyone", new_key(age=1).split("_")[1])
+    assert refusal.value.code == "tool_call_claimed"
+    await scene.gateway.pipeline.guard.restart(batch, "anyone", new_key(age=-1).split("_")[1])
+
+
+async def test_a_result_that_the_snapshot_left_out_is_not_taken_for_null(scene):
+    await scene.tool()(scene.key, invoice=1)
+    await scene.lose(scene.keys.all_tool_data)
+    with pytest.raises(ToolResultOmitted):
+        await scene.tool()(scene.key, invoice=1)
+    assert scene.runs == [scene.key]
+
+
 async def test_failure_is_final_and_exception_is_unknown(scene):
     for pay in (scene.tool(ToolFailed("declined")), scene.tool(idempotent=True)):
         with pytest.raises(ToolFailed, match="declined"):
@@ -226,9 +277,9 @@ async def test_records_are_bounded_in_number_and_all_expire():
             await scene.tool()(scene.key, invoice=1)
         done = await scene.post(f"{granted[0]['key']}/result", {"claim_id": granted[0]["claim_id"]})
         assert done["state"] == "succeeded"
-        for lease in {kv.lease for kv in (await scene.store.range("/")).kvs}:
+        for lease in {kv.lease for kv in (await scene.store.range("/")).kvs} - {0}:
             scene.store.expire(lease)
-        assert (await scene.store.range("/")).kvs == ()
+        assert [kv.key for kv in (await scene.store.range("/")).kvs] == [scene.keys.tool_history]
         assert await scene.tool()(scene.key, invoice=1) == "paid"
         scene.gateway.budget.share = 0
         assert await scene.post(new_key(), CLAIM) == "tool_ledger_full"
