@@ -25,6 +25,7 @@ from infctl_engine import (
     listeners,
     penalties,
     prefill_cost,
+    public_hosts,
     publish_times,
     replay,
     seeds,
@@ -69,5 +70,9 @@ def install() -> None:
     guarded["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
     for target, hook in guarded.items():
         HookRegistry.register(f"{hooks.PACKAGE}.{target}", hooks.guard(hook), HookType.AROUND)
-    for target, hook in media.HOOKS.items():  # an exception ends only its request, which would otherwise be wrong
+    # An exception in these ends only its request, which would otherwise be wrong or unsafe.
+    unguarded = dict(media.HOOKS)
+    if not _mentions("arg_groups/fields/mm.py", "allow_private_media_hosts"):
+        unguarded |= public_hosts.HOOKS_0_5
+    for target, hook in unguarded.items():
         HookRegistry.register(f"{hooks.PACKAGE}.{target}", hooks.if_it_fits(hook), HookType.AROUND)

@@ -82,7 +82,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--media-url-hosts",
         metavar="HOSTS",
         help="comma-separated hosts whose URLs clients may send as media "
-        "(default: none in chats; any on /generate, with a warning)",
+        "(default: none in chats; public ones on /generate and relayed routes)",
     )
     parser.add_argument(
         "--stream-ids",
@@ -126,7 +126,7 @@ class GatewaySettings:
     admission: AdmissionLimits
     max_body: int | None
     output_limits: OutputLimits
-    media_hosts: AllowedHosts
+    media_hosts: AllowedHosts | None  # None: no host in chats, and public ones on other routes
     images: ImageLimits
     keep_alive: float
     always_ids: bool

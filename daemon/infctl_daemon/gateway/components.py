@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import aiohttp
 
 from infctl.adapters.migrating_store import FIRST_VALKEY_REVISION
+from infctl.config.host_pattern import PUBLIC_HOSTS
 from infctl.domain.model import Limits
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
@@ -470,7 +471,7 @@ class Components:
             takeover=self.takeover,
             canceller=Canceller(requests, peers, canceller, self.takeover.is_after_outage),
             max_body=settings.max_body,
-            media_hosts=settings.media_hosts,
+            media_hosts=(PUBLIC_HOSTS,) if settings.media_hosts is None else settings.media_hosts,
             images=ImageLoader(
                 settings.images,
                 settings.media_hosts or (),

@@ -12,7 +12,4 @@ def log_listening(settings: GatewaySettings, url: str, admin: str) -> None:
     if only_this_host(settings.peer[0]) and not only_this_host(settings.listen[0]):
         hint = "gateways on other hosts cannot reach this one: set --peer to this host's private address"
         log.warning("gateway.peer_is_local", peer=settings.peer[0], hint=hint)
-    if settings.media_hosts is None:
-        hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
-        log.warning("gateway.media_urls_open", hint=hint)
     log.info("gateway.listening", gateway=settings.name, url=url, admin=admin, endpoints=list(settings.etcd.endpoints))

@@ -104,7 +104,7 @@ class GatewayConfig(Part):
     unless it is older than `snapshot_max_age_seconds` (0: never used). `anonymous` also serves clients without
     credentials. `engine_ca` signs the engines' certificates. `max_body_bytes` defaults to 8 MiB, or 24 bytes per token
     of the longest context if that is more. `media_url_hosts` lists the hosts allowed in media URLs; if unset, chats
-    allow none, and `/generate` any, with a warning.
+    allow none, and other routes those with a public address.
     With `stream_ids` set to `on-request`, only clients that ask get event ids and comments.
     `default_model` serves requests that name no model, and with `accept_any_model` those that name an unknown one.
     Streams get `stop_grace_seconds` to finish after a stop, and `restart_grace_seconds` after a restart.

@@ -114,7 +114,7 @@ async def test_a_chat_takes_no_media_to_its_renderer(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize(("flags", "status"), [((), 200), (("--media-url-hosts", ""), 400)])
-async def test_without_a_list_urls_pass_with_a_warning(stage: Stage, flags: tuple[str, ...], status: int) -> None:
+async def test_without_a_list_only_public_urls_pass(stage: Stage, flags: tuple[str, ...], status: int) -> None:
     engine = await stage.add()
     cluster = stage.cluster
     name = f"gw{status}"
@@ -124,7 +124,15 @@ async def test_without_a_list_urls_pass_with_a_warning(stage: Stage, flags: tupl
         return bool((await cluster.get(admin + "/v1/status"))["routable"])
 
     await until(routes, 10, "it routes")
-    async with stage.http.post(url + GENERATE, json={"text": "x", "image_data": engine.record.url}) as answer:
-        assert answer.status == status
-    assert ("gateway.media_urls_open" in cluster.log(name)) is (status == 200)
+
+    async def post(path: str, body: dict[str, Any]) -> int:
+        async with stage.http.post(url + path, json=body) as answer:
+            assert answer.ok or (await answer.json())["error"]["code"] == "media_not_allowed"
+            return answer.status
+
+    assert await post(GENERATE, {"text": "x", "image_data": engine.record.url}) == 400
+    assert await post("/v1/embeddings", {"input": [{"image": engine.record.url}]}) == 400
+    assert not engine.generated
+    # a scripted engine fetches nothing
+    assert await post(GENERATE, {"text": "x", "image_data": "https://cdn.example.com/a.png"}) == status
     cluster.processes[name].kill()

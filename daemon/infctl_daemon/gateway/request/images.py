@@ -7,7 +7,6 @@ import asyncio
 import base64
 import hashlib
 import io
-import ipaddress
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from yarl import URL
 from infctl.config.host_pattern import PUBLIC_HOSTS
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.request.media import MAX_URL, MEDIA_FIELDS, find_allowed_file, host_allowed
+from infctl_engine.public_hosts import is_public
 
 # Not all that Pillow knows: for some, such as EPS, it starts another program.
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF", "JPEG2000", "PPM")
@@ -76,15 +76,6 @@ def invalid_media(name: str, reason: str, code: str = "invalid_image") -> Client
 
 class _PrivateAddress(Exception):
     """A host that is not listed has an address that is not public."""
-
-
-def is_public(host: str) -> bool:
-    address = ipaddress.ip_address(host)
-    if isinstance(address, ipaddress.IPv6Address):
-        if address.is_site_local:
-            return False
-        address = address.ipv4_mapped or address.sixtofour or address
-    return address.is_global and not address.is_multicast and not address.is_reserved
 
 
 def open_public_socket(target: aiohttp.AddrInfoType) -> socket.socket:

@@ -6,6 +6,7 @@ under several keys of an object (`url`, `image`, `video`, `video_path`). So ever
 
 import os
 import re
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -13,13 +14,14 @@ from urllib.parse import unquote
 
 from infctl.config.host_pattern import FILES, PUBLIC_HOSTS
 from infctl_daemon.gateway.errors import invalid
+from infctl_engine.public_hosts import is_public
 
 # The engine detects the format from the bytes; the type only has to name the right kind of media.
 MEDIA_FIELDS = {"image_data": "image/jpeg", "video_data": "video/mp4", "audio_data": "audio/wav"}
 NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not mean equal KV
 MAX_URL = 8192  # common web servers take no longer one
 
-AllowedHosts = Sequence[str] | None  # the entries of `mediaUrlHosts`; None: every host and no file
+AllowedHosts = Sequence[str]  # the entries of `mediaUrlHosts`
 
 _MEDIA_KEY = re.compile(r"(?:input_)?(image|video|audio)(?:s|_data|_url|_path)?")
 # The client chooses the keys inside these, so `image` may be the name of a tool's parameter.
@@ -63,14 +65,13 @@ def _check_source(field: str, source: str, hosts: AllowedHosts) -> str:
     if source.startswith(("http://", "https://")):
         if len(source) > MAX_URL:
             raise invalid(f"a URL in {field} has more than {MAX_URL} characters", field, code="field_too_large")
-        # Only the worker sees the address that it connects to, and SGLang refuses a private one.
-        if hosts is not None and PUBLIC_HOSTS not in hosts and not host_allowed(source, hosts):
+        if not host_allowed(source, hosts) and (PUBLIC_HOSTS not in hosts or _names_private_address(source)):
             message = f"the host of a URL in {field} is not in this gateway's mediaUrlHosts; send a data: URL instead"
             raise invalid(message, field, code="media_not_allowed")
         return source
     if (head := _DATA.match(source)) and _BASE64.fullmatch(source, head.end()):
         return source
-    if path := find_allowed_file(source, hosts or ()):
+    if path := find_allowed_file(source, hosts):
         return path.as_uri()
     # Bare base64 can also be a path (a JPEG begins with `/9j/`), which the engine would try first.
     is_absolute_path = source.startswith("/") and not source.startswith("/9j/")
@@ -78,6 +79,17 @@ def _check_source(field: str, source: str, hosts: AllowedHosts) -> str:
         return f"data:{MEDIA_FIELDS[field]};base64,{source}"
     message = f"{field} must be base64, a base64 data: URL or an http(s) URL; local files are not allowed"
     raise invalid(message, field, code="media_not_allowed")
+
+
+def _names_private_address(url: str) -> bool:
+    """Judge an address that the URL spells out. Names and redirects are left to the worker, which connects."""
+    if (match := _URL.match(url)) is None:
+        return False
+    host = match[2].strip("[]").lower().removesuffix(".")
+    try:
+        return not is_public(host if ":" in host else socket.inet_ntoa(socket.inet_aton(host)))  # also reads 127.1
+    except OSError, ValueError:
+        return host.rpartition(".")[2] == "localhost"
 
 
 def find_allowed_file(source: str, hosts: Sequence[str]) -> Path | None:
