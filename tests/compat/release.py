@@ -27,16 +27,19 @@ BOOT = "00000000-0000-0000-0000-000000000000"
 TOKEN = "admin-token-of-the-compatibility-tests"
 JOURNALLED = {"x-infctl-resume": "on", "x-infctl-journal": "sync", "idempotency-key": "interrupted"}
 REQUEST = body(tokens=300)  # three seconds on the simulator
-RELEASED_TYPER = "typer==0.28.0"  # no release runs with today's
 
 
 @dataclass(frozen=True)
 class Release:
-    """`agent_apis`: the fixtures also cover a parsed chat, Responses, Messages and the tool ledger."""
+    """`agent_apis`: the fixtures also cover a parsed chat, Responses, Messages and the tool ledger.
+
+    `typer` is a version with which the release's command line runs.
+    """
 
     version: str
     commit: str
     agent_apis: bool = True
+    typer: str = "0.28.0"
 
     @property
     def fixtures(self):
@@ -58,7 +61,7 @@ class Release:
                 (folder / member.name).write_bytes(tar.extractfile(member).read())
         uv = Path(sys.executable).with_name("uv")
         install = [uv, "pip", "install", "--quiet", "--no-deps", "--python", sys.executable, "--target", folder]
-        subprocess.run([*install, RELEASED_TYPER], timeout=180, check=True)
+        subprocess.run([*install, f"typer=={self.typer}"], timeout=180, check=True)
         return True
 
 
@@ -67,6 +70,7 @@ RELEASES = (
     Release("0.2.0", "3356d7b"),
     Release("0.3.0", "938a2f2"),
     Release("0.4.0", "c97fc94"),
+    Release("0.5.0", "c29525e", typer="0.37.1"),
 )
 
 

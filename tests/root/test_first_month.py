@@ -28,16 +28,16 @@ pytestmark = [pytest.mark.root, pytest.mark.long, pytest.mark.timeout(1200), IGN
 FIRST_HOSTS = ("gpu-1", "gpu-2", "gpu-3")
 REPLACEMENT, LAST_RESORT = "gpu-4", "gpu-5"
 GATEWAYS = (*FIRST_HOSTS, REPLACEMENT)
-OLD_COMMAND = "sudo /opt/infctl/bin/infctl"  # where the manual of 0.4.0 has it
+WITH_SUDO = 'sudo "$(command -v infctl)"'
 BEFORE_REBOOT, AFTER_REBOOT, *_ = read_blocks("operate/runbooks/drain-node.md")
 REMOVE_HOST, _, _, _, BACK_UP, RESTORE, *_ = read_blocks("operate/runbooks/etcd-member.md")
 WITH_VALKEY = VALKEY.splitlines()[-1] + "\n"
 
 
 def build_old_environment(folder):
-    commit = next(release.commit for release in RELEASES if release.version == "0.4.0")
-    archive = subprocess.run(["git", "archive", commit], cwd=PROJECT, capture_output=True, timeout=60)
-    need("the git history lacks 0.4.0" if archive.returncode else "")
+    release = RELEASES[-1]
+    archive = subprocess.run(["git", "archive", release.commit], cwd=PROJECT, capture_output=True, timeout=60)
+    need(f"the git history lacks {release.version}" if archive.returncode else "")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extractall(folder / "source")
     return build_environment(folder / "source", folder / "old")
@@ -88,15 +88,15 @@ def test_a_cluster_of_the_last_release_is_upgraded(site):
     old = build_old_environment(site.folder)
     for host in FIRST_HOSTS:
         site.boot(host)
-        shutil.copytree(old, site.path(host, "opt/infctl"), symlinks=True)
+        site.pipx_install(host, old)
     _, token = re.findall(
-        r"cluster join (\S+)", site.as_amy("gpu-1", f"{OLD_COMMAND} cluster init --gateway-name {NAME}")
+        r"cluster join (\S+)", site.as_amy("gpu-1", f"{WITH_SUDO} cluster init --gateway-name {NAME}")
     )
     for host in FIRST_HOSTS[1:]:
-        site.as_amy(host, f"{OLD_COMMAND} cluster join {token}")
+        site.as_amy(host, f"{WITH_SUDO} cluster join {token}")
     site.key = site.path("gpu-1", "etc/infctl/api.key").read_text()
     site.ca = site.path("gpu-1", "etc/infctl/ca.pem").read_text()
-    site.as_amy("gpu-1", POOL.partition("INFCTL_API_KEY")[0].replace("infctl ", f"{OLD_COMMAND} "))
+    site.as_amy("gpu-1", POOL.partition("INFCTL_API_KEY")[0])
     wait_until_whole(site, FIRST_HOSTS)
     launches = read_launches(site)
     with site.under_load(GATEWAYS, site.ca):
