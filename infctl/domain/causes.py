@@ -192,15 +192,12 @@ _START_CAUSES = {
     "HubRefused": Cause.MODEL_REFUSED,
     "ModelTooLarge": Cause.MODEL_TOO_LARGE,
 }
-# what torch and SGLang print when a device is out of memory
-_DEVICE_FULL = (
-    "cuda out of memory",
-    "hip out of memory",
-    "cuda error: out of memory",
-    "outofmemoryerror",
-    "cudaerrormemoryallocation",
-    "not enough memory. please try to increase --mem-fraction-static",
-)
+# SGLang's advice when the weights leave too little of its share of the GPU for the KV cache
+_SHARE_TOO_SMALL = re.compile(r"(?:increase|raise) --mem-fraction-static", re.IGNORECASE)
+# How torch, Triton, cuBLAS, NCCL and SGLang report a full device. The words count only in a line that names an error,
+# because SGLang also uses them in warnings, as in "to avoid out of memory".
+_ERROR_LINE = re.compile(r"error|exception|failure", re.IGNORECASE)
+_DEVICE_FULL = re.compile(rf"out.?of.?memory|alloc_failed|memoryallocation|{_SHARE_TOO_SMALL.pattern}", re.IGNORECASE)
 # an illegal instruction, an illegal address and a failed assertion in a kernel, which a request can bring about
 SOFTWARE_XIDS = frozenset({13, 31, 43})
 _SIGKILL = (-9, 137)  # 137: a shell or init in between
@@ -226,6 +223,13 @@ _MAX_QUOTED_CHARACTERS = 400
 def traits(reason: str) -> Traits:
     """Return the traits of a cause, including one written by another version."""
     return _TRAITS[parse_cause(reason)]
+
+
+def find_hint(reason: str, evidence: str) -> str:
+    """Return what to do about a launch's end. `evidence` quotes the exception of a start that failed."""
+    if reason == Cause.DEVICE_OUT_OF_MEMORY and _SHARE_TOO_SMALL.search(evidence):
+        return "the KV cache does not fit: raise --mem-fraction-static, or use more GPUs; is another process on them?"
+    return traits(reason).hint
 
 
 def explains(reason: str, other: str) -> bool:
@@ -336,10 +340,10 @@ def classify(evidence: Evidence) -> Cause:
     if evidence.exited:
         if evidence.oom_kills > 0 and (evidence.exit_code is None or evidence.exit_code in _SIGKILL):
             return Cause.OUT_OF_MEMORY
-        output = evidence.output.lower()
         is_kill = precedence(evidence.exit_code, evidence.output) is Precedence.KILLED
-        has_survived_its_errors = is_kill and _EXCEPTION not in output
-        if not has_survived_its_errors and any(phrase in output for phrase in _DEVICE_FULL):
+        has_survived_its_errors = is_kill and _EXCEPTION not in evidence.output
+        error_lines = filter(_ERROR_LINE.search, evidence.output.splitlines())
+        if not has_survived_its_errors and any(map(_DEVICE_FULL.search, error_lines)):
             return Cause.DEVICE_OUT_OF_MEMORY
         return Cause.ARGUMENTS_REFUSED if evidence.starting and argument_error(evidence) else Cause.CRASH
     return Cause.OTHER

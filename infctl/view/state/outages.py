@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import IntEnum
 
-from infctl.domain.causes import traits
+from infctl.domain.causes import find_hint, traits
 from infctl.store.records.cluster import FaultNotice, GroupStatus
 from infctl.store.records.gateways import GatewayRecord
 from infctl.view.humanize import reason_and_message
@@ -72,7 +72,7 @@ def _read_status(snapshot: Snapshot, status: GroupStatus) -> Outage:
     fault = _find_last_fault(snapshot, status.group)
     if fault is not None and not traits(fault.reason).planned:
         cause = reason_and_message(fault.reason, fault.evidence)
-        return Outage(OutageKind.FAULT, f"{text}, after {cause}", traits(fault.reason).hint)
+        return Outage(OutageKind.FAULT, f"{text}, after {cause}", find_hint(fault.reason, fault.evidence))
     if restarts := group_restarts(snapshot, status.group):
         kind = OutageKind.PLANNED if fault else OutageKind.FAULT  # a notice may expire during a long load
         return Outage(kind, f"{text}, in restart {restarts}")

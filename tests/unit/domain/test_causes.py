@@ -15,6 +15,7 @@ from infctl.domain.causes import (
     classify,
     explains,
     find_exception,
+    find_hint,
     guess_exit_code,
     parse_cause,
     precedence,
@@ -58,6 +59,63 @@ def test_every_cause_has_its_traits() -> None:
 )
 def test_evidence_gives_the_most_definite_cause(evidence: Evidence, cause: Cause) -> None:
     assert classify(evidence) is cause
+
+
+def crash_with(error):
+    output = f"Scheduler hit an exception: Traceback (most recent call last):\n  File x\n{error}\n"
+    return Evidence(exited=True, exit_code=-9, output=output)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB",
+        "torch.OutOfMemoryError: HIP out of memory.",
+        "torch.AcceleratorError: CUDA error: out of memory",
+        "RuntimeError: cudaErrorMemoryAllocation",
+        "RuntimeError: CUDA_ERROR_OUT_OF_MEMORY",
+        "RuntimeError: Prefill out of memory. Try to lower your batch size.",
+        "RuntimeError: Decode out of memory. Try to lower your batch size.",
+        "RuntimeError: alloc_req_slots runs out of memory.",
+        "RuntimeError: Triton Error [CUDA]: out of memory",
+        "RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
+        "torch.distributed.DistBackendError: NCCL error\nLast error:\nCuda failure 2 'out of memory'",
+        "Exception: Capture cuda graph failed: CUDA out of memory.",
+    ],
+)
+def test_a_full_gpu_is_recognised_in_each_wording(error):
+    cause = classify(crash_with(error))
+    assert cause is Cause.DEVICE_OUT_OF_MEMORY
+    assert "lower maxRunning" in find_hint(cause, error)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "RuntimeError: Not enough memory. Please try to increase --mem-fraction-static.",
+        "ValueError: Loaded weights leave no GPU memory for the KV cache under --mem-fraction-static=0.1. "
+        "Raise --mem-fraction-static above 0.115",
+        "RuntimeError: Not enough GPU memory for hybrid (mamba/linear-attention) state cache. "
+        "Try: (1) reduce --max-running-requests, (2) increase --mem-fraction-static",
+    ],
+)
+def test_a_start_without_room_for_kv_is_told_to_raise_the_share(error):
+    evidence = crash_with(error)
+    cause = classify(evidence)
+    assert cause is Cause.DEVICE_OUT_OF_MEMORY
+    assert "raise --mem-fraction-static" in find_hint(cause, find_exception(evidence.output))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "reducing max_m to 4096 to avoid out of memory\nKeyError: 3",
+        "Out of memory even after retracting all other requests in the decode batch.\nKeyError: 3",
+        "ValueError: Not enough host memory available.",
+    ],
+)
+def test_warnings_and_host_memory_are_no_full_gpu(text):
+    assert classify(crash_with(text)) is Cause.CRASH
 
 
 def test_overload_lowers_the_weight_and_is_never_a_fault() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from infctl.domain.causes import Cause, is_external, traits, was_killed
+from infctl.domain.causes import Cause, find_hint, is_external, traits, was_killed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
 from infctl.domain.group.machine import Group, Phase, step
@@ -60,12 +60,12 @@ def recorded_policy(spec: dict[str, Any] | None) -> RestartPolicy:
 def _explain_state(state: Group, retry_at: str) -> tuple[str, str, str]:
     """Return the reason, message and hint that explain why the group is not ready or gets no new requests."""
     if state.phase in (Phase.ENDING, Phase.BACKOFF):
-        return state.end_reason, state.end_evidence, traits(state.end_reason).hint
+        return state.end_reason, state.end_evidence, find_hint(state.end_reason, state.end_evidence)
     if state.phase is Phase.FAILED:
         way_back = what_clears(state.name)
         if retry_at:
             way_back = f"the next try is at {retry_at}, or at once with `infctl restart group/{state.name}`"
-        hints = "; ".join(filter(None, (traits(state.end_reason).hint, way_back)))
+        hints = "; ".join(filter(None, (find_hint(state.end_reason, state.end_evidence), way_back)))
         return state.end_reason, f"{state.end_evidence}; {state.gave_up}", hints
     if state.phase is Phase.READY and state.device:
         return str(Cause.DEVICE), state.device, traits(Cause.DEVICE).hint
