@@ -37,7 +37,7 @@ class Order:
     `verify` reads every block. `clean` deletes orphans, bad blocks, those beyond the limits, and those of the launches
     in `drop`, where `*` means all. `owner` (uid and gid) creates the folder. A sweep less than `fresh` seconds ago
     stands in for this one, except for unfinished writes. Without a `size`, the limit that was last recorded stays.
-    `remove` also deletes the folder itself, if that is all it has.
+    `remove` also deletes the folder itself, if that is all it has; a missing folder is then no error.
     """
 
     folder: str
@@ -159,9 +159,12 @@ def _remove_empty(folder: Path) -> None:
     for path, _ in _children(folder / blocks.STAGING, blocks.FILE, files=True):
         path.unlink(missing_ok=True)
     (folder / blocks.USAGE).unlink(missing_ok=True)
-    for directory, _, _ in os.walk(folder, topdown=False):
+    identities = [path for path, _ in _children(folder / blocks.BLOCKS, blocks.NAME)]
+    parts = [path for identity in identities for path, _ in _children(identity, _FAN_OUT)]
+    records = [path for part in parts for path, _ in _children(part, blocks.NAME)]
+    for directory in (*records, *parts, *identities, folder / blocks.BLOCKS, folder / blocks.STAGING, folder):
         with contextlib.suppress(OSError):
-            os.rmdir(directory)
+            directory.rmdir()
 
 
 def sweep(order: Order) -> dict[str, Any]:
@@ -249,8 +252,11 @@ if __name__ == "__main__":
     os.nice(10)
     stdin_order = Order(**json.load(sys.stdin))
     try:
-        _become_owner(stdin_order)
-        json.dump(sweep(stdin_order), sys.stdout)
+        if stdin_order.remove and not os.path.lexists(stdin_order.folder):
+            json.dump({"blocks": 0, "bytes": 0}, sys.stdout)
+        else:
+            _become_owner(stdin_order)
+            json.dump(sweep(stdin_order), sys.stdout)
     except OSError as error:
         hint = " (under systemd, add it to infctl-noded's ReadWritePaths)" if error.errno == errno.EROFS else ""
         sys.exit(f"{error.filename}: {error.strerror}{hint}" if error.filename else str(error))

@@ -3,7 +3,7 @@
 import hashlib
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 
 from infctl.domain.engine.flags import flag_name, value_of
@@ -29,6 +29,14 @@ _HARMLESS = re.compile(
     r"--((mem-fraction|max-total|max-prefill|chunked-prefill|schedule|cuda-graph|disaggregation|log|sim)-.*"
     r"|.*-(parser|timeout)|hicache-(size|ratio|host-memory-.*|write-policy)|enable-(metrics|cache-report)|sleep-on-idle)"
 )
+# Likewise for variables: these choose devices, networks, threads, folders and timers, and often differ between hosts.
+_HARMLESS_VARIABLE = re.compile(
+    r"(NCCL|GLOO|UCX|NVSHMEM|MC|MOONCAKE|OMP|HF|OTEL|INFCTL|SGLANG_(LOG|DISAGG|DISAGGREGATION|CPU_OMP))_.*"
+    r"|.*_(VISIBLE_DEVICES|IP|PORT|(?i:proxy)|TIMEOUT|NUM_THREADS|CACHE_DIR|PROFILER_DIR|ALLOC_CONF)"
+    r"|TMPDIR|HOME|XDG_CACHE_HOME|TZ"
+)
+# A shell or an image has many variables that no engine reads, so of those only the engine's libraries' count.
+_ENGINE_VARIABLE = re.compile(r"(SGL|SGLANG|FLASHINFER|TORCH\w*|PYTORCH|TRITON|CUBLAS|CUDNN|NVIDIA_TF32|DG|AITER)_.*")
 _IN_TRACEBACK = re.compile(
     rb'File "[^"]*(hicache|hiradix|pool_host|cache_controller|l2_transfer|/hybrid_cache/|/kv_backend)[^"]*"'
     rb"|Error: [^\n]*(?i:hierarchical.cache|hicache)"
@@ -46,8 +54,11 @@ def why_not(spec: GroupSpec, features: Sequence[str]) -> str:
     return next((f"spec.engineArgs has {flag}" for flag in _CONFLICTS if flag in group_flags), "")
 
 
-def identity(spec: GroupSpec, version: Version, contents: Sequence[str]) -> str:
-    """Digest what a launch's KV depends on. `contents` are the digests of its weights, tokenizer and adapters."""
+def identity(spec: GroupSpec, version: Version, contents: Sequence[str], inherited: Mapping[str, str]) -> str:
+    """Digest what a launch's KV depends on.
+
+    `contents` are the digests of its weights, tokenizer and adapters, and `inherited` its shell's or image's variables.
+    """
     flags: list[list[str]] = [[""]]
     for argument in spec.engine_args:
         if name := flag_name(argument):
@@ -56,7 +67,10 @@ def identity(spec: GroupSpec, version: Version, contents: Sequence[str]) -> str:
             flags[-1].append(argument)
     kv_flags = sorted((flag for flag in flags if not _HARMLESS.fullmatch(flag[0])), key=lambda flag: flag[0])
     layout = spec.tp, spec.pp, spec.ep, spec.context_length, spec.deterministic
-    return hashlib.sha256(json.dumps([spec.engine, version, contents, layout, kv_flags]).encode()).hexdigest()[:32]
+    env = {name: value for name, value in inherited.items() if _ENGINE_VARIABLE.fullmatch(name)} | spec.env
+    kv_env = sorted(variable for variable in env.items() if not _HARMLESS_VARIABLE.fullmatch(variable[0]))
+    inputs = [spec.engine, version, contents, layout, kv_flags, kv_env]
+    return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:32]
 
 
 def arguments(spec: GroupSpec, settings: Settings, *, has_older_host: bool) -> tuple[str, ...]:

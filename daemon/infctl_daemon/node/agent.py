@@ -62,7 +62,7 @@ from infctl_daemon.node.history import History
 from infctl_daemon.node.host_conditions import HostConditions, list_probes
 from infctl_daemon.node.images import Images, ImageSettings
 from infctl_daemon.node.intents.reconciler import Reconciler
-from infctl_daemon.node.launch import hosts, kv_memory
+from infctl_daemon.node.launch import hosts, kv_folders
 from infctl_daemon.node.launch.prepare import why_unsupported
 from infctl_daemon.node.launch.pulls import Pulls
 from infctl_daemon.node.launch.registrar import withdraw_ended
@@ -259,7 +259,7 @@ class Agent:
         self._start_tasks(self._history.run(), store.wait_replaced())
         self._start_tasks(
             context.rank_keys.run(),
-            kv_memory.keep_removing(context, self.synced),
+            kv_folders.keep_tidy(context, self.synced),
             self._settings.cleanup.run(context.state_dir, self.synced, store, keys, context.launch_lock),
         )
         if context.engine_tls is not None:
@@ -463,7 +463,7 @@ class Agent:
             return
         if self._settings.stop_groups:
             await self._stop_groups()
-            await kv_memory.remove_unused(self._context, is_leaving=True)
+            await kv_folders.free_memory(self._context)
         elif running_groups:
             self._log.info("leaving groups running", groups=running_groups, lease_s=self._settings.limits.lease_ttl)
         await asyncio.gather(self._context.events.flush(1.0), self._context.status.flush(1.0))

@@ -116,7 +116,7 @@ class NodeContext:
     kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
     kv_store_failures: dict[str, int] = field(default_factory=dict)  # that a KV store may explain, by launch hash
     errors_without_kv_store: dict[str, str] = field(default_factory=dict)  # of failed starts, by launch hash
-    kv_memory_users: dict[str, str] = field(default_factory=dict)  # the pools of launches with a store in memory
+    kv_folders_in_use: dict[str, Path] = field(default_factory=dict)  # by the launches that sweep them
     gpus: GpuPort = field(default_factory=NoGpus)
     hub: HubSettings = HubSettings()
     downloads: Downloads = field(default_factory=Downloads)

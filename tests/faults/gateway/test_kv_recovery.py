@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 
 import pytest
 
@@ -108,6 +109,30 @@ async def test_store_in_memory_goes_with_its_pool(tmp_path):
         code, out, err = await cluster.cli("delete", "group/a", "--force", "--confirm", "a")
         assert code == 0, out + err
         await until(lambda: not folder.exists(), 60, "the folder is removed")
+
+
+async def test_folder_outlives_the_groups_and_goes_with_its_pool(tmp_path):
+    (path := tmp_path / "kv").mkdir()
+    folder = folder_of(str(path), "default", "tiny")
+    async with running(tmp_path, "a", tp=1, pool=pool_with_store(path)) as cluster:
+        await asyncio.sleep(1)
+        await watch(cluster.url, body(prompt_of("kept"), 4))
+        await until(lambda: blocks_in(path), 60, "the prompt is stored")
+        (folder / "theirs").mkdir()
+        assert (await cluster.cli("delete", "group/a", "--force", "--confirm", "a"))[0] == 0
+        await asyncio.sleep(30)
+        assert len(blocks_in(path)) >= STORED // PAGE_TOKENS
+        await cluster.apply_groups((), tp=1, sim=(), pool=pool_with_store(path, maxAgeSeconds=60))
+        for block in blocks_in(path):
+            os.utime(block, (0, 0))
+        await until(lambda: not blocks_in(path), 100, "old blocks expire", every=1)
+        await cluster.apply_groups("a", tp=1, sim=(), pool=pool_with_store(path))
+        await cluster.ready("a")
+        await watch(cluster.url, body(prompt_of("deleted"), 4))
+        await until(lambda: blocks_in(path), 60, "the prompt is stored")
+        assert (await cluster.cli("delete", "group/a", "--force", "--confirm", "a"))[0] == 0
+        assert (await cluster.cli("delete", "pool/tiny", "--force", "--confirm", "tiny"))[0] == 0
+        await until(lambda: list(folder.iterdir()) == [folder / "theirs"], 60, "only what is not infctl's is left")
 
 
 async def test_store_is_not_blamed_for_starts_that_fail_without_it_too(tmp_path):

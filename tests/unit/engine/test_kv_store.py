@@ -359,8 +359,9 @@ async def test_the_folder_is_created_for_the_engines_user_and_swept_as_that_user
 
 
 def test_the_identity_changes_with_whatever_may_change_the_kv():
-    def identity(*args, version=(1, 0, 1), contents=("weights",), **spec):
-        return kv_store.identity(msgspec.structs.replace(SPEC, engine_args=list(args), **spec), version, contents)
+    def identity(*args, version=(1, 0, 1), contents=("weights",), shell=(), **spec):
+        spec = msgspec.structs.replace(SPEC, engine_args=list(args), **spec)
+        return kv_store.identity(spec, version, contents, dict(shell))
 
     different = [
         identity(),
@@ -374,10 +375,16 @@ def test_the_identity_changes_with_whatever_may_change_the_kv():
         identity("--kv-cache-d=fp8_e5m2"),
         identity("--json-model-override-args", '{"rope_theta": 1}'),
         identity("--a-flag-of-the-future"),
+        identity(env={"SGLANG_ROPE_CACHE_FP32": "1"}),
+        identity(env={"SGLANG_ROPE_CACHE_FP32": "0"}),
+        identity(env={"A_VARIABLE_OF_THE_FUTURE": "1"}),
+        identity(shell={"SGLANG_USE_HND_KVCACHE": "1"}),
     ]
     assert len(set(different)) == len(different)
     same = identity("--mem-fraction-static", "0.7", "--dtype=float16", name="b", node="m", role="prefill", dp=2)
     assert same == identity("--dtype", "float16")
+    of_host = {"NCCL_IB_HCA": "mlx5_1", "SGLANG_HOST_IP": "10.0.0.2", "SGLANG_CPU_OMP_THREADS_BIND": "0-3"}
+    assert identity(env=of_host, shell={"CUDA_VISIBLE_DEVICES": "3", "SSH_TTY": "/dev/pts/1"}) == identity()
 
 
 def test_old_engine_and_unpaged_prefill_get_no_store():

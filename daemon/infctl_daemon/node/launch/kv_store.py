@@ -23,7 +23,7 @@ from infctl_daemon.engine import kv_store
 from infctl_daemon.engine.version import Build
 from infctl_daemon.node import metrics
 from infctl_daemon.node.context import NodeContext
-from infctl_daemon.node.launch import kv_memory
+from infctl_daemon.node.launch import kv_folders
 from infctl_daemon.node.launch.engine_info import loaded_contents
 from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
@@ -53,7 +53,8 @@ async def arguments(context: NodeContext, launch: Launch, build: Build, warn: Ca
     assert launch.model is not None
     scales = value_of(spec.engine_args, "--quantization-param-path") or ""
     contents = await asyncio.to_thread(loaded_contents, launch, scales, time.time())
-    launch.kv_identity = kv_store.identity(spec, build.version, [launch.model.tokenizer_digest, *contents])
+    inherited = (await context.images.get(spec)).env if spec.image else context.inherited_env
+    launch.kv_identity = kv_store.identity(spec, build.version, [launch.model.tokenizer_digest, *contents], inherited)
     if launch.name in contents:
         launch.kv_use = KvUse.UNSHARED
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
@@ -116,11 +117,10 @@ async def _clean(context: NodeContext, launch: Launch, **options: Any) -> Folder
     user = context.containers.user
     pool = launch.spec.pool
     assert store is not None
-    if store.is_in_memory:
-        try:
-            await asyncio.to_thread(kv_memory.note_use, context, pool)
-        except OSError as error:  # then nobody would free that memory
-            raise KvFolderUnusable(f"cannot write to {context.state_dir}: {error.strerror}") from None
+    try:
+        await asyncio.to_thread(kv_folders.note_use, context, pool, store)
+    except OSError as error:  # then nobody would delete the folder
+        raise KvFolderUnusable(f"cannot write to {context.state_dir}: {error.strerror}") from None
     report = await sweep(
         folder_of(store.path, context.keys.cluster, pool),
         SWEEP_DEADLINE,
@@ -144,12 +144,13 @@ def _size_for_memory(context: NodeContext, launch: Launch) -> int:
 
 async def keep_swept(context: NodeContext, launch: Launch) -> None:
     """Create the pool's folder and sweep it for as long as the launch runs."""
-    if launch.has_store_in_memory:
-        context.kv_memory_users[launch.name] = launch.spec.pool
+    store = launch.pool.kv_store
+    assert store is not None
+    context.kv_folders_in_use[launch.name] = folder_of(store.path, context.keys.cluster, launch.spec.pool)
     try:
         await _sweep_for_ever(context, launch)
     finally:
-        context.kv_memory_users.pop(launch.name, None)
+        context.kv_folders_in_use.pop(launch.name, None)
 
 
 async def _sweep_for_ever(context: NodeContext, launch: Launch) -> None:
