@@ -42,6 +42,27 @@ async def contract(stage, request, path="/v1/completions"):
         return response.headers["x-infctl-recovery"]
 
 
+RESUME = {"x-infctl-resume": "on"}
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "fields", "headers", "seed"),
+    [
+        (CAPABLE, {"seed": 5}, RESUME, 5),
+        (CAPABLE, {"temperature": 0}, RESUME, None),
+        (CAPABLE, {}, {}, None),
+        (CAPABLE, {}, RESUME | {"x-infctl-journal": "sync"}, None),
+        (CAPABLE, {"stream": False, "stream_options": None}, {"idempotency-key": "unseeded"}, None),
+        (CAPABLE | {"deterministic": True}, {}, RESUME, None),
+        ({}, {}, RESUME, None),
+    ],
+)
+async def test_no_seed_is_added_where_a_takeover_gains_nothing(stage, endpoint, fields, headers, seed):
+    engine = await stage.add(**endpoint)
+    await watch(stage.cluster.url, body(tokens=2, temperature=1) | fields, headers=headers)
+    assert engine.generated[0]["sampling_params"].get("sampling_seed") == seed
+
+
 def carried(engine):
     return [request["sampling_params"].get("custom_params", {}).get("infctl_k") for request in engine.generated]
 

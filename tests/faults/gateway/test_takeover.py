@@ -19,6 +19,7 @@ from openai.types.chat import ChatCompletion
 
 from infctl.adapters.free_port import free_port
 from infctl.domain.request.takeover import join_segments
+from infctl.ports.store import Delete
 from infctl.sdk import AsyncClient, Chunk
 from infctl.store.codec import decode
 from infctl.store.records.cluster import Secret, StreamRecord
@@ -341,6 +342,22 @@ async def test_choices_with_logprobs_survive_a_takeover(cluster: Cluster) -> Non
     await chats.close()
     records = [await cluster.stream(f"{request_id}{number:02x}") for number in (0, 1)]
     assert [record and record.term for record in records] == [2, 2]
+
+
+async def test_unseeded_samples_are_generated_again_after_a_takeover(cluster: Cluster) -> None:
+    url = await start_gateway(cluster, "unseeded")
+
+    async def fail() -> None:
+        await wait_until_journalled(cluster, "unseeded", streams=4)
+        kill(cluster, "unseeded")
+        records = [decode(StreamRecord, kv.value) for kv in (await cluster.store.range(cluster.keys.streams)).kvs]
+        (request_id,) = {record.parent for record in records if record.owner == "unseeded"}
+        await cluster.store.txn([], [Delete(cluster.keys.request_tokens(request_id), prefix=True)])  # as if it lagged
+
+    request = body(["The worker", "The worker"], 300, n=2, temperature=1)  # type: ignore[arg-type]
+    output = await read_choices([url, cluster.url], request, fail)
+    assert output["usage"]["completion_tokens"] == 1200
+    assert len({tuple(output[index, "ids"]) for index in range(4)}) == 4
 
 
 async def read_choices(

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from infctl.domain import value
 from infctl.domain.engine.embedding import TASK_PATHS
 from infctl.domain.model import CONTINUED, Contract, Variant
 from infctl.domain.request.events import ErrorType
@@ -65,12 +66,13 @@ async def prepare(
         batch, served, seed_requests=any(pool.seed_requests for pool in table.pools_of(batch.model))
     )
     workers = table.candidates()
+    capabilities = workers.capabilities(batch.model, served.variant)
     contracts = [
         replayability(
             job.sampling,
             deterministic=workers.deterministic(batch.model),
             adapter=table.has_adapter(batch.model, job.adapter),
-            capabilities=workers.capabilities(batch.model, served.variant),
+            capabilities=capabilities,
             unseen=not batch.stream or job.request.sampling.get("beam_width") not in _NO_BEAMS,
         )
         for job in jobs
@@ -79,6 +81,7 @@ async def prepare(
     if caller.options.recovery_required and contract not in CONTINUED:
         message = f"recovery is required, and this request could not be continued on another worker: {why}"
         raise invalid(message, "recovery", code="recovery_impossible")
+    is_followed = batch.stream or caller.options.resume  # so its client may have tokens that the journal lacks
     if batch.background:
         caller = dataclasses.replace(caller, options=dataclasses.replace(caller.options, resume=True))
     may_come_back = caller.options.resume or caller.options.key
@@ -86,7 +89,21 @@ async def prepare(
     if batch.numbered and mode is JournalMode.INTERVAL:
         mode = JournalMode.SYNC  # a sequence number has no checksum to show that regenerated tokens differ
     why_not = "journal-off" if mode is JournalMode.OFF else blocker(batch, jobs, contract)
+    # Only where a takeover needs it, because a seed puts SGLang's whole batch on a slower sampler. A deterministic
+    # engine has a seed of its own.
+    may_regenerate = is_followed and mode is JournalMode.INTERVAL and not why_not
+    if may_regenerate and "seed" in capabilities and not served.record.deterministic:
+        _add_seeds(jobs, batch.per_prompt)
     return PreparedRequest(caller, api, served, batch, jobs, contracts, mode, why_not, arrived_at)
+
+
+def _add_seeds(jobs: Sequence[GenerationJob], per_prompt: int) -> None:
+    """Seed the sampled choices that have no seed. They count up from each prompt's first, which the journal keeps."""
+    for start in range(0, len(jobs), per_prompt):
+        if jobs[start].sampling.temperature > 0 and jobs[start].sampling.seed is None:
+            for seed, job in enumerate(jobs[start : start + per_prompt], random.getrandbits(30)):
+                job.request = replace(job.request, sampling=job.request.sampling | {"sampling_seed": seed})
+                job.sampling = value.replace(job.sampling, seed=seed)
 
 
 async def _make_jobs(batch: RequestBatch, served: ServedVariant, *, seed_requests: bool) -> list[GenerationJob]:
