@@ -42,7 +42,8 @@ def _is_keep_alive(body: dict[str, Any], earlier: list[dict[str, Any]]) -> bool:
         return bool(earlier) and body["sequence_number"] == earlier[-1].get("sequence_number")
     (choice, *_) = body.get("choices") or [None]
     if choice is None or choice["finish_reason"]:
-        return body.get("type") == "ping"
+        is_empty_delta = body.get("type") == "content_block_delta" and "" in body["delta"].values()
+        return is_empty_delta or body.get("type") == "ping"
     return not (choice.get("text") or any(choice.get("delta", {}).values()) or choice.get("hidden_states"))
 
 

@@ -109,6 +109,7 @@ async def test_running_and_new_streams_outlast_a_restart(tmp_path):
         await kill_engine(cluster)
         with_key = Reader(cluster.url, "/v1/chat/completions", headers={"idempotency-key": "k"})
         await assert_alive_and_whole([*running, *start_all(cluster.url), with_key], expected)
+        assert all(event.get("type") != "ping" for reader in running for event in reader.events), "SDKs drop it"
 
 
 @pytest.mark.parametrize("max_queued", [100, 0], ids=["for-a-slot", "for-admission"])

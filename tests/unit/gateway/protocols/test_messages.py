@@ -160,3 +160,14 @@ def test_a_resume_at_any_point_continues_the_same_blocks():
         after.close([], "", is_cut=False)
         sent += after.finish("stop", None, "")
         assert content_of(events_of(sent)) == [thinking, first, *calls], cut
+
+
+def test_held_back_tokens_carry_their_id_in_an_event_that_sdks_pass_on():
+    options = ParserOptions("qwen3", "qwen25", [{"function": {"name": "look"}}])
+    encoder = BlockEncoder(ChoiceParser(options, NoTokenizer(), None, "r", stream_of().job), dict)
+    encoder.tokens([0], "<think>Hm.", b"\n", "")
+    held = encoder.tokens([0], "</th", b"id: 2\n\n", "")
+    assert held.endswith(b"\nid: 2\n\n")
+    assert events_of(held) == [
+        {"type": "content_block_delta", "index": 0, "delta": {"type": "thinking_delta", "thinking": ""}}
+    ]

@@ -73,7 +73,7 @@ class MessagesResponseEncoder(ResponseEncoder):
         return self._blocks
 
     def keep_alive(self, number: int, *, asks_for_ids: bool) -> bytes:
-        return PING
+        return self._blocks.on_idle()
 
     def final_frames(self, usage: Usage) -> bytes:
         return event("message_delta", delta=self._stop_fields(), usage=_usage(usage)) + event("message_stop")
@@ -129,7 +129,8 @@ class BlockEncoder(PartsEncoder):
         return event("content_block_delta", index=part.index, delta=signature) + stop
 
     def on_idle(self) -> bytes:
-        return PING
+        """Return an empty delta, because Anthropic's SDKs drop `ping`. That needs an open block."""
+        return self.on_delta(self.parts[-1], "") if self.parts and self.finished is None else PING
 
 
 def _block(part: Part, text: str, signature: str) -> dict[str, Any]:
