@@ -235,8 +235,12 @@ async def test_data_in_etcd_is_still_read(cluster):
     turn = (await post(f"{url}/v1/responses", TURN)).json()
     keyed = await watch(url, body(tokens=5), headers=SYNC | {"idempotency-key": "before"})
     await until(lambda: cluster.store.get(cluster.keys.response(request_of_response(turn["id"]))), 30, "it is stored")
+    for number, urls in enumerate([(cluster.url, url), (url, cluster.url)]):
+        repeats = [await watch(at, body(tokens=5), headers={"idempotency-key": f"during-{number}"}) for at in urls]
+        assert repeats[0].stream == repeats[1].stream and repeats[1].finish, "it ran once"
     seen, task = await start_stream(url, body(tokens=TOKENS), headers=SYNC)
     await kill_gateway(cluster, "on-etcd", task)
+    await cluster.store.txn([], [Delete(cluster.keys.gateway("on-etcd"))])  # as if expired
 
     url = await start_gateway(cluster, "switched")
     await come_back(url, seen)

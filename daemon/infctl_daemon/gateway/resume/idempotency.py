@@ -2,7 +2,7 @@
 
 A key is scoped to its principal and tied to its first body. It is stored before generation starts, so concurrent
 duplicates run once. After a failed request the key can be used again. While the store is down, requests with a key get
-a retryable error.
+a retryable error. During a switch to Valkey, new keys go to etcd, which all gateways read.
 """
 
 import asyncio
@@ -38,7 +38,10 @@ log = structlog.get_logger()
 
 
 class IdempotencyKeys:
-    """`lease` returns the lease for keys; `max_admission_wait` returns the longest admission wait in seconds."""
+    """`lease` returns the lease for keys; `max_admission_wait` returns the longest admission wait in seconds.
+
+    `etcd` is that store and a lease in it, if `store` is Valkey.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,9 @@ class IdempotencyKeys:
         takeover: Takeover,
         lease: Callable[[], int],
         max_admission_wait: Callable[[], float],
+        etcd: tuple[RequestStore, Callable[[], int]] | None = None,
     ) -> None:
+        self._etcd = etcd
         self._context = context
         self._store = store
         self._keys = context.keys
@@ -139,10 +144,16 @@ class IdempotencyKeys:
             request[IS_REPEAT] = False
             raise
 
-    async def _wait_for_lease(self) -> int:
+    def _choose_store(self) -> tuple[RequestStore, Callable[[], int]]:
+        """Return where a new key goes, and its lease."""
+        if self._etcd is not None and self._context.gateways_on_etcd:
+            return self._etcd
+        return self._store, self._lease
+
+    async def _wait_for_lease(self, current_lease: Callable[[], int]) -> int:
         """A gateway that has just started may serve before it has its first lease. Raises StoreError."""
         deadline = self._context.now() + START_TIMEOUT
-        while not (lease := self._lease()):
+        while not (lease := current_lease()):
             if self._context.now() >= deadline:
                 raise StoreError("no lease yet")
             await asyncio.sleep(LEASE_POLL_SECONDS)
@@ -154,20 +165,21 @@ class IdempotencyKeys:
         value = encode(record)
         may_be_written = False
         try:
-            lease = await self._wait_for_lease()
+            store, current_lease = self._choose_store() if failed is None else (self._store, self._lease)
+            lease = await self._wait_for_lease(current_lease)
             if self._context.valkey_url and failed is None:
                 if holder := await self._store.get(key):  # a comparison would miss a binding that is still in etcd
                     return holder
                 # Clients that retry through an outage are back before the first gateway has written its keys again.
                 if lost := await self._takeover.find_lost_binding(key):
-                    await self._store.txn([is_free], [Put(key, lost, lease)])
+                    await store.txn([is_free], [Put(key, lost, lease)])
             may_be_written = True
-            reply = await self._store.txn([is_free], [Put(key, value, lease)], [Get(key)])
+            reply = await store.txn([is_free], [Put(key, value, lease)], [Get(key)])
         except StoreError as error:
             if may_be_written:  # the client's retry would wait for a request that never starts
                 self._context.spawn(self._release(key, value))
-            store = "the request store" if self._context.valkey_url else "etcd"
-            message = f"an idempotency key requires {store}, which is unavailable: {error.message}"
+            name = "the request store" if self._context.valkey_url else "etcd"
+            message = f"an idempotency key requires {name}, which is unavailable: {error.message}"
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
         if reply.succeeded:
             return IdempotencyBinding(key, value)
@@ -184,9 +196,10 @@ class IdempotencyKeys:
         for pause in RELEASE_PAUSES:
             await asyncio.sleep(pause)
             with contextlib.suppress(StoreError):
-                holder = await self._store.get(key)
-                if holder is not None and holder.value == value:
-                    await self._store.txn([Compare.unchanged(key, holder.mod_revision)], [Delete(key)])
+                for store in dict.fromkeys((self._choose_store()[0], self._store)):
+                    holder = await store.get(key)
+                    if holder is not None and holder.value == value:
+                        await store.txn([Compare.unchanged(key, holder.mod_revision)], [Delete(key)])
                 return
 
 

@@ -55,6 +55,7 @@ class PeerState:
         self._reports.clear()
         self._context.sibling_peers.clear()
         self._context.other_peers.clear()
+        self._context.gateways_on_etcd.clear()
 
     def _apply(self, changes: Changes) -> None:
         for change in changes:
@@ -64,6 +65,7 @@ class PeerState:
     def _apply_record(self, key: str, value: bytes | None) -> None:
         name = key.removeprefix(self._context.keys.gateways)
         self._context.sibling_peers.pop(name, None)
+        self._context.gateways_on_etcd.discard(name)
         address = self._context.other_peers.pop(name, None)
         if value is None:
             self._reports.pop(name, None)
@@ -74,6 +76,8 @@ class PeerState:
                 record = decode(GatewayRecord, value)
                 if not record.reads_split_records:
                     self._context.old_peer_seen_at = self._context.now()
+                if not record.stats.get("request_store"):
+                    self._context.gateways_on_etcd.add(name)
             except BadRecord as error:
                 log.warning("store.bad_record", key=key, why=error.message)
                 return
