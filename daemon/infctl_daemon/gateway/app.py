@@ -207,6 +207,7 @@ class Gateway(Components):
         for component in (self._admin_port, self._peer_port, self._client_port, self._exporter, *self._sessions):
             if component is not None:
                 await component.close()
+        self._usage.count_stored()
         if self._access_log is not None:
             await self._access_log.close()
         if self._valkey:

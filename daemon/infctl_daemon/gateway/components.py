@@ -429,8 +429,9 @@ class Components:
             last_outage=self._find_last_outage,
         )  # fmt: skip
         keys = IdempotencyKeys(
-            context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
-        )
+            context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait,
+            etcd=(store, self._leases.etcd) if self._valkey else None,
+        )  # fmt: skip
         self.pipeline = Pipeline(
             context=context, table=table, variants=self.variants, rpc=self.rpc, admission=self.admission,
             dispatcher=self.dispatcher, replays=self.replays, requests=requests, token_log=self.token_log,
@@ -444,9 +445,10 @@ class Components:
         peers.find_in_memory = responses.find_in_memory
         registry.observers.insert(registry.observers.index(requests), responses)
         self._access_log = AccessLog(settings.access_log) if settings.access_log else None
-        usage = UsageMeter(
-            context=context, table=table, registry=registry, requests=requests, access_log=self._access_log
-        )
+        usage = self._usage = UsageMeter(
+            context=context, table=table, registry=registry, requests=requests, journal=self.journal,
+            access_log=self._access_log,
+        )  # fmt: skip
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
         self._revoker = Revoker(auth.api_keys, registry)

@@ -8,10 +8,15 @@ import resource
 import pytest
 import pytest_asyncio
 
+from infctl.ports.store import Delete
+from infctl_daemon.gateway.telemetry.access_log import FLUSH_SECONDS
+from infctl_daemon.gateway.telemetry.usage import STORED_POLL_SECONDS
 from tests.faults.gateway.test_access import write_keys_file
+from tests.faults.gateway.test_takeover import is_routing, kill, wait_until_journalled
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.fakes.scripted_engines import staged
 from tests.support.monitoring.scrape import scrape
+from tests.support.network.proxy import proxy_to
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
@@ -43,9 +48,12 @@ async def read_log(stage, *fields):
     path = stage.cluster.folder / "access.log"
 
     async def is_idle():
-        return not await stage.cluster.get(stage.cluster.admin + "/v1/streams")
+        if await stage.cluster.get(stage.cluster.admin + "/v1/streams"):
+            return False
+        return not (await stage.cluster.get(stage.cluster.admin + "/v1/status"))["journal"]["lag"]
 
-    await until(is_idle, 30, "all streams have ended")
+    await until(is_idle, 30, "all streams have ended, and their records are written")
+    await asyncio.sleep(2 * STORED_POLL_SECONDS)
     await stage.post("/generate", b"", **auth("marker"))
     await until(lambda: path.exists() and "marker" in path.read_text(), 30, "the log is written")
     text = path.rename(path.with_suffix(f".{next(_rotations)}")).read_text()
@@ -160,6 +168,39 @@ async def test_takeover_counts_once(stage):
     assert (await come_back(stage.cluster.url, response)).finish == "length"
     lines = await read_log(stage, "gateway_id", "request_id", "api", "outcome", *TOKENS)
     assert lines == [("gw1", response.stream, "completion", "completed", 3, 2, 10)]
+
+
+async def test_request_that_ends_at_two_gateways_counts_once(stage):
+    """The first gateway finishes it without etcd, so the second takes it over and finishes it too."""
+    cluster = stage.cluster
+    engine = await stage.add()
+    engine.hold(after=2)
+    async with proxy_to(cluster.etcd.endpoint) as link:
+        url, admin = await cluster.spawn_gateway("gw3", "gw3", [*stage.command, "--endpoints", link.endpoint])
+        await until(lambda: is_routing(cluster, admin), 30, "the second gateway is ready")
+        response, task = await start_stream(url, **{"x-infctl-resume": "on"})
+        await wait_until_journalled(cluster, "gw3")
+        link.cut()
+        engine.flowing.set()
+        assert (await task).finish == "length"
+        await asyncio.sleep(2 * FLUSH_SECONDS)
+        kill(cluster, "gw3")
+    assert (await come_back(cluster.url, Seen(headers=response.headers))).finish == "length"
+    assert await read_log(stage, "gateway_id", "output_tokens") == [("gw1", 10)]
+
+
+async def test_ended_request_whose_tokens_are_generated_again_counts_once(stage):
+    cluster = stage.cluster
+    engine = await stage.add()
+    url, admin = await cluster.spawn_gateway("gw4", "gw4", stage.command)
+    await until(lambda: is_routing(cluster, admin), 30, "the second gateway is ready")
+    response = await watch(url, body(PROMPT, 10), headers={"x-infctl-resume": "on"})
+    cluster.processes["gw4"].terminate()
+    await until(lambda: cluster.processes["gw4"].poll() is not None, 30, "the second gateway has exited")
+    await cluster.store.txn([], [Delete(cluster.keys.request_tokens(response.stream), prefix=True)])
+    assert (await come_back(cluster.url, Seen(headers=response.headers))).finish == "length"
+    assert len(engine.generated) == 2
+    assert await read_log(stage, "gateway_id", "output_tokens") == [("gw4", 10)]
 
 
 async def test_labels_and_top_rows_are_bounded(stage):

@@ -230,6 +230,7 @@ class Takeover:
         except NoWorkerForTakeover:
             await self._extend_records(stored, expiring_lease)
             raise
+        restored.client_request.is_counted = stored.ended
         await self._guard.check_takeover(restored.client_request)
         assert stored.prompt_record is not None
         record_puts = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring_lease)]

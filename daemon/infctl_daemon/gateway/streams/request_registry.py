@@ -52,6 +52,7 @@ class ClientRequest:
     streams: list[Stream]
     retained: bool = False
     is_deleted: bool = False  # as a stored response, so its journal is not written again
+    is_counted: bool = False  # by an earlier owner; it had ended there, but its journal lacked tokens
     binding: IdempotencyBinding | None = None
     api: str = ""  # set after a takeover
     responses: list[OpenResponse] = field(default_factory=list)

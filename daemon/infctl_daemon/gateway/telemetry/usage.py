@@ -1,7 +1,8 @@
 """Usage by API key and model, for the metrics, `infctl top keys` and the access log.
 
-Invariant: a request counts once, at the gateway that owns it when its last choice ends. Reading it again counts
-nothing. No text that a client chose reaches a label or the log.
+Invariant: a request counts once, at the gateway that owns it when its last choice ends. A journalled one counts only
+when the store has that end, because until then another gateway may take it over. Reading it again counts nothing. No
+text that a client chose reaches a label or the log.
 """
 
 import asyncio
@@ -18,10 +19,13 @@ from infctl_daemon.gateway import metrics
 from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.recent_counts import RecentCounts
+from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.fence import Fence
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -35,6 +39,7 @@ IS_REPEAT = web.RequestKey("is_repeat", bool)
 
 MAX_LABELLED = 200  # pairs of key and model in the metrics, with up to seven series each
 MAX_PUBLISHED = 50  # and in the gateway's record
+STORED_POLL_SECONDS = 0.05  # a little longer than a write takes, and short beside the delay of the access log
 OTHER_KEYS = "_other"  # not a valid name of a key
 _API_BY_PATH = {api.path: name for name, api in APIS.items()}
 _OUTCOMES = {
@@ -69,6 +74,9 @@ class RequestUsage(msgspec.Struct, kw_only=True):
         self.outcome = _OUTCOMES.get(error, "failed")
         self.error = code or error.value
 
+    def end(self) -> None:
+        self.duration_ms = max(0, round(stamp.now_ms() - stamp.ms_of(self.started_at)))
+
     def add_streams(self, client_request: ClientRequest) -> None:
         """Count as the response's `usage` does, except for prompts that no engine has answered."""
         streams = client_request.streams
@@ -99,6 +107,7 @@ class UsageMeter(StreamObserver):
         table: RoutingTable,
         registry: StreamRegistry,
         requests: RequestRegistry,
+        journal: JournalWriter,
         access_log: AccessLog | None,
     ) -> None:
         self.access_log = access_log
@@ -106,6 +115,8 @@ class UsageMeter(StreamObserver):
         self._table = table
         self._registry = registry
         self._requests = requests
+        self._journal = journal
+        self._unstored: list[tuple[RequestUsage, list[Fence]]] = []  # bounded by the journal's queue
         self._running: dict[str, RequestUsage] = {}  # by id: requests that outlast their first response
         self._labelled: set[tuple[str, str]] = set()
         self._recent: RecentCounts[tuple[str, str, str]] = RecentCounts()  # by key, model and field of `KeyUsage`
@@ -145,6 +156,7 @@ class UsageMeter(StreamObserver):
             if request.get(MODEL) in self._table.models():
                 usage.model = request[MODEL]
             if not request.get(IS_REPEAT):
+                usage.end()
                 self._count(usage)
         elif client_request.has_ended:
             self._end_request(client_request, usage)
@@ -156,20 +168,39 @@ class UsageMeter(StreamObserver):
         if client_request is None or not client_request.has_ended:
             return
         usage = self._running.pop(client_request.id, None)
-        if usage is None and stream.state.epoch.term > 1:  # taken over
+        if usage is None and stream.state.epoch.term > 1 and not client_request.is_counted:  # taken over
             usage = RequestUsage(started_at=stamp.text_of(stream.started_ms), api=client_request.api)
         if usage is not None:
             self._end_request(client_request, usage)
 
     def _end_request(self, client_request: ClientRequest, usage: RequestUsage) -> None:
-        if all(stream.state.owned for stream in client_request.streams):
-            usage.add_streams(client_request)
+        streams = client_request.streams
+        if not all(stream.state.owned for stream in streams):
+            return
+        usage.add_streams(client_request)
+        usage.end()
+        if all(stream.journal is JournalMode.OFF for stream in streams):
             self._count(usage)
+            return
+        if not self._unstored:
+            asyncio.get_running_loop().call_later(STORED_POLL_SECONDS, self.count_stored)
+        self._unstored.append((usage, [stream.fence for stream in streams]))
+
+    def count_stored(self) -> None:
+        """Count the ended requests whose records have been written, and drop those that have a new owner."""
+        unstored = self._unstored
+        self._unstored = []
+        for usage, fences in unstored:
+            if any(self._journal.is_queued(fence.key) for fence in fences):
+                self._unstored.append((usage, fences))
+            elif not any(fence.gone for fence in fences):
+                self._count(usage)
+        if self._unstored:
+            asyncio.get_running_loop().call_later(STORED_POLL_SECONDS, self.count_stored)
 
     def _count(self, usage: RequestUsage) -> None:
         if self.access_log is not None:
             usage.gateway_id = self._context.worker_of or self._context.name
-            usage.duration_ms = max(0, round(stamp.now_ms() - stamp.ms_of(usage.started_at)))
             self.access_log.append(msgspec.json.encode(usage))
         if not usage.key:
             return
