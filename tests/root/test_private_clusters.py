@@ -1,4 +1,4 @@
-"""Another user of the host reaches only the client port of a local cluster."""
+"""Another user of the host reaches only the client port of a local cluster, and no logs or output of a manual one."""
 
 import json
 import os
@@ -8,6 +8,8 @@ import httpx
 import psutil
 import pytest
 
+from tests.support.clients.readapi import address, ask
+from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.serve import Home, serving
 from tests.support.needs import need
 from tests.support.store.etcd import ETCDCTL
@@ -18,6 +20,29 @@ NOBODY = 65534
 
 def run_as_stranger(script):
     return subprocess.run(["/bin/bash", "-c", script], user=NOBODY, cwd="/", capture_output=True, text=True, timeout=30)
+
+
+def status_for_stranger(url):
+    target = httpx.URL(url)
+    request = f"printf 'GET {target.raw_path.decode()} HTTP/1.0\\r\\n\\r\\n' >&3"
+    result = run_as_stranger(f"exec 3<>/dev/tcp/{target.host}/{target.port}; ({request}); head -1 <&3")
+    return int(result.stdout.split()[1])
+
+
+async def test_without_tokens_a_stranger_gets_no_logs_and_no_stream_ids(tmp_path):
+    need("needs root" if os.geteuid() else "")
+    async with running(tmp_path, ["a"], tp=1) as cluster:
+        (endpoint,) = await cluster.ready("a")
+        node = await address(cluster.store, cluster.keys)
+        _, merged_admin = await cluster.spawn_gateway("gw2", "gw2", [str(BIN / "infctl-gateway"), "--workers", "2"])
+        admins = (cluster.admin, merged_admin)
+        log = f"{node}/v1/groups/a/launches/{endpoint.launch}/log"
+        for url in (log, *(f"{admin}/v1/streams" for admin in admins)):
+            assert status_for_stranger(url) == 403, url
+            assert (await ask(url))[0] == 200, url
+        assert status_for_stranger(f"{node}/v1/incidents/any/bundle") == 403
+        for server in (node, *admins):
+            assert status_for_stranger(f"{server}/metrics") == status_for_stranger(f"{server}/v1/status") == 200
 
 
 def test_only_the_client_port_is_open(tmp_path):
@@ -36,6 +61,5 @@ def test_only_the_client_port_is_open(tmp_path):
         assert len(ports) == 4, "client, admin, peer and node"
         for port in ports:
             url = f"http://127.0.0.1:{port}"
-            request = f"exec 3<>/dev/tcp/127.0.0.1/{port}; (printf 'GET /health HTTP/1.0\\r\\n\\r\\n' >&3); head -1 <&3"
-            assert run_as_stranger(request).stdout.split()[1] == ("200" if url == home.url else "403")
+            assert status_for_stranger(f"{url}/health") == (200 if url == home.url else 403)
             assert httpx.get(f"{url}/health", trust_env=False).status_code != 403

@@ -21,6 +21,7 @@ from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.admin.drain import GatewayDrain
 from infctl_daemon.gateway.admin.intents import StreamIntentRunner
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
+from infctl_daemon.gateway.admin.private_ids import keep_ids_private
 from infctl_daemon.gateway.admin.routes import AdminRoutes
 from infctl_daemon.gateway.admin.status import GatewayStatus
 from infctl_daemon.gateway.admin.stream_routes import StreamRoutes
@@ -510,7 +511,10 @@ class Components:
         admin = AdminRoutes(
             self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
         )
-        self._admin_port = Listener(admin.app(), limiter, tls, bounds.idle)
+        admin_app = admin.app()
+        if not access.knows_operators and not settings.worker:
+            admin_app.middlewares.append(keep_ids_private)
+        self._admin_port = Listener(admin_app, limiter, tls, bounds.idle)
         self._ports = {
             "--peer": (self._peer_port, Address(*settings.peer)),
             "--admin": (self._admin_port, Address(*settings.admin)),

@@ -30,7 +30,8 @@ class Recorder:
         self._file: FileIO | None = None
         if folder:
             Path(folder).mkdir(parents=True, exist_ok=True)
-            self._file = open(Path(folder) / f"{process}-{os.getpid()}.jsonl", "ab", buffering=0)  # noqa: SIM115
+            path = Path(folder) / f"{process}-{os.getpid()}.jsonl"
+            self._file = FileIO(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "a")  # it has output
 
     @property
     def on(self) -> bool:

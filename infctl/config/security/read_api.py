@@ -35,6 +35,11 @@ class ReadApi:
         return only_this_host(self.host)
 
     @property
+    def knows_operators(self) -> bool:
+        """Whether the API requires a token or a certificate."""
+        return self.token_file is not None or (self.tls is not None and self.tls.ca is not None)
+
+    @property
     def wildcard(self) -> bool:
         return not self.host or (_is_ip(self.host) and ipaddress.ip_address(self.host).is_unspecified)
 
@@ -49,7 +54,7 @@ def host_port(text: str) -> tuple[str, int]:
 
 def check_read_api(api: ReadApi, origin: str) -> ReadApi:
     """Return `api` if it is safe to listen. Raises ConfigError naming `origin`."""
-    if not api.loopback and api.token_file is None and (api.tls is None or api.tls.ca is None):
+    if not api.loopback and not api.knows_operators:
         raise ConfigError(
             f"{origin}: the read API would listen on {api.host} without authentication",
             reason="ReadApiOpen",

@@ -18,6 +18,7 @@ from infctl.adapters.listening import BACKLOG, bind
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.model import Limits
 from infctl.domain.routing.admission import AdmissionLimits
+from infctl_daemon.gateway.admin.private_ids import keep_ids_private
 from infctl_daemon.gateway.auth.shared_usage import UsageFile
 from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.components import ADMIN_CONNECTIONS
@@ -75,7 +76,10 @@ class Supervisor:
         tls = ServerTls(access.admin_tls, logger, "the admin port") if access.admin_tls else None
         limiter = ConnectionLimiter(ADMIN_CONNECTIONS, access.bounds.head, tls, owner_only=access.owner_only)
         self._admin = MergedAdmin(settings.name, self._workers, BearerTokens(access.admin_token_file, logger), limiter)
-        self._admin_port = Listener(self._admin.app(), limiter, tls, access.bounds.idle)
+        admin_app = self._admin.app()
+        if not access.knows_operators:
+            admin_app.middlewares.append(keep_ids_private)
+        self._admin_port = Listener(admin_app, limiter, tls, access.bounds.idle)
 
     def _settings_of(self, number: int) -> GatewaySettings:
         host, port = self.settings.peer

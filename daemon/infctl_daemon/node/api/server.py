@@ -13,10 +13,13 @@ import errno
 from collections.abc import Callable
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
+from infctl.adapters.peer_user import is_from_owner
 from infctl.config.host_address import LOOPBACK, in_url, is_loopback
 from infctl.config.security.read_api import ReadApi
 from infctl.ports.tls import TlsFiles
+from infctl_daemon.node.api.errors import ApiError
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.api.routes import ReadApiRoutes
 from infctl_daemon.runtime.bearer import BearerTokens
@@ -30,6 +33,17 @@ KEEP_ALIVE_SECONDS = 15.0
 RETRY_SECONDS = 5.0
 
 
+@web.middleware
+async def _keep_logs_private(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """On an API without authentication, give engine output, which can quote prompts, only to this user and root."""
+    resource = request.match_info.route.resource
+    has_engine_output = resource is not None and resource.canonical.endswith(("/log", "/bundle"))
+    if has_engine_output and not is_from_owner(request.transport):
+        message = "only root and the daemon's user can read engine logs; use sudo, or set readApi.tokenFile"
+        raise ApiError(403, "unauthorized", message)
+    return await handler(request)
+
+
 class _Listener:
     """One listening socket. `url` is "" until it listens."""
 
@@ -38,8 +52,9 @@ class _Listener:
     ) -> None:
         self._tls = tls
         self._limiter = ConnectionLimiter(MAX_CONNECTIONS, REQUEST_TIMEOUT, tls, owner_only=owner_only)
+        self.app = build_app(self._limiter)
         self._runner = web.AppRunner(
-            build_app(self._limiter),
+            self.app,
             access_log=None,
             handler_cancellation=True,
             shutdown_timeout=0.5,
@@ -104,6 +119,8 @@ class ReadApiServer:
             self._gateways = _Listener(
                 lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).gateway_app(), tls
             )
+        if not api.knows_operators:
+            self._main.app.middlewares.append(_keep_logs_private)
 
     async def open(self) -> bool:
         """Try to open the listeners that are not open yet. Log a failure and return False."""
