@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from infctl.client.hosts.state import digest_of
 from infctl.client.ops.auth_certs import parse_address
-from infctl.client.ops.cluster_keys import ID_LENGTH
 from infctl.config.host_address import host_address
+from infctl.domain.api_key import ID_LENGTH
 from infctl.domain.errors import UsageError
 from infctl.ports.store import Store
 from infctl.store.codec import encode
