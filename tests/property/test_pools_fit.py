@@ -1,4 +1,4 @@
-"""Seeded placement of pools that are known to fit, in virtual time and with default settings."""
+"""Seeded placement of pools that are known to fit, in virtual time."""
 
 import math
 import re
@@ -24,7 +24,7 @@ class CheckedCluster(ModelCluster):
 
 
 def fewest_ready(spec):
-    return max(1, spec.replicas - 1)  # minReady and maxUnavailable
+    return max(1, spec.replicas - 1)  # by maxUnavailable; the last replica stays even if minReady is 0
 
 
 def apply_pools(seed):
@@ -41,7 +41,7 @@ def apply_pools(seed):
             left -= ranks
     names = random.sample("abcdefghijkl", len(shapes))
     for name, ((ranks, model), replicas) in zip(names, random.sample(list(shapes.items()), len(shapes)), strict=True):
-        cluster.apply("v1", role(replicas, ranks, gpu_model=model), name=name)
+        cluster.apply("v1", role(replicas, ranks, gpu_model=model), name=name, min_ready=seed // 2 % 2)
         cluster.run(30 * (seed % 2))
     return cluster
 

@@ -169,13 +169,14 @@ class Relocation:
         status = self.statuses[pool]
         counts = status.roles[role]
         size = counts.desired + role_specs(status, status.target)[role].spares
+        must_serve = max(1, spec.min_ready)  # the command that deployed another pool has announced no outage here
         return RoleRules(
             pool=pool,
             role=role,
             placer=self._placer(key),
             movable=movable,
             unavailable=max(0, size - counts.ready),
-            max_unavailable=min(spec.rollout.max_unavailable, size - min(spec.min_ready, counts.desired)),
+            max_unavailable=min(spec.rollout.max_unavailable, size - min(must_serve, counts.desired)),
         )
 
     def _placer(self, key: RoleKey) -> Placer:
