@@ -9,7 +9,7 @@ import contextlib
 import select
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING
@@ -38,6 +38,12 @@ class ConfirmFlags:
     reason: str = ""
     yes: bool = False
     confirm: str = ""
+
+
+def warn_downtime(forecast: Iterable[str]) -> None:
+    """Print which models will not answer. A command does so before its prompt, and in its dry run."""
+    for sentence in forecast:
+        io.err(f"warning: {io.printable(sentence)}")
 
 
 def confirm_change(

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from infctl.cli import io
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.options import ClusterFlags, check_output
 from infctl.cli.output.data import print_json, print_yaml
 from infctl.cli.progress import parse_target, print_progress
@@ -24,6 +24,7 @@ from infctl.store.keys import Keys
 from infctl.store.records.cluster import PoolSpec
 from infctl.view.documents.build import as_list, documents
 from infctl.view.kinds import Kind
+from infctl.view.state import downtime
 from infctl.view.state.pool_problems import controller_problems
 from infctl.view.state.rollout import pool_named
 from infctl.view.state.snapshot import Snapshot
@@ -48,10 +49,18 @@ class PoolSession:
     def address(self) -> str:
         return f"pool/{self.name}"
 
+    def announce(self, change: PoolChange) -> None:
+        """Print which models the change takes down."""
+        if change.spec:
+            warn_downtime(downtime.forecast_specs(self.snapshot, [change.spec]))
+        elif change.continues:
+            warn_downtime(downtime.forecast_rollout(self.snapshot, self.pool))
+
     async def change(
         self, change: PoolChange, question: str, confirm_flags: ConfirmFlags, *, dry_run: bool = False
     ) -> None:
         """Confirm the change and write it."""
+        self.announce(change)
         reason = ""
         if change.event and not dry_run:
             risk = Risk.MEDIUM if change.stops else Risk.LOW
@@ -84,7 +93,7 @@ async def open_pool(target: str, output: str, cluster_flags: ClusterFlags) -> As
     name = parse_target(target, "pool").partition("/")[2]
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
-        snapshot = await read_prefixes(store, keys, ("pools", "nodes", "groups"))
+        snapshot = await read_prefixes(store, keys, ("nodes", *downtime.PREFIXES))
         session = PoolSession(store, keys, cluster_target, snapshot, pool_named(snapshot, name))
         try:
             with contextlib.redirect_stdout(sys.stdout if output == "text" else sys.stderr):

@@ -88,6 +88,8 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         io.err("  starts when the group before it is ready again")
     elif not at_once:
         when = "once replacements are ready" if replaced else "now"
+        if plan.blocks:
+            when = f"once no rule blocks the {verb}"
         io.err(
             f"  new requests stop {when}; SIGTERM by {time_after(plan.schedule.stop)}, SIGKILL at "
             f"{time_after(plan.schedule.kill)} (deadline: {duration(plan.schedule.kill)} in total)"
@@ -96,7 +98,7 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
     for group in plan.groups:
         waits = f"; waits for {group.waits.rule}: {group.waits.why}" if group.waits and not at_once else ""
         if group.name in replaced:
-            waits = f"; {REPLACE_FIRST.why}"
+            waits += f"; {REPLACE_FIRST.why}"
         streams = f", {_format_count(group.streams, 'stream')}" if group.serves else ""
         owner = f" on node/{group.node}" if owners - {plan.executors[0]} else ""
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")
@@ -105,6 +107,12 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         if group.launch_wait and verb == "restart":
             io.err(f"    streams and requests with no other group wait up to {duration(group.launch_wait)} for it")
     warn_unresponsive(plan.unresponsive, plan.executors)
+
+
+def warn_blocked(plans: Iterable[DrainPlan]) -> None:
+    """Print the rules that keep the drains of one command from stopping anything."""
+    for block in dict.fromkeys(block for plan in plans for block in plan.blocks):
+        io.err(f"warning: nothing stops while {block.rule} blocks the drain: {io.printable(block.why)}")
 
 
 def show_gateway_plan(target: str, deadline: float, requests: int, ready_gateways: int) -> None:

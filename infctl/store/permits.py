@@ -1,12 +1,19 @@
-"""Decides which disruption permits count: a permit ends with the operation that took it, released or not."""
+"""Reads what the disruption rules need, for the daemons and for the plan that the CLI prints.
 
+Invariant: a permit ends with the operation that took it, released or not.
+"""
+
+import contextlib
+from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 
+from infctl.domain.engine.embedding import group_role
+from infctl.domain.operations.disruption import DisruptionBlock, judge
 from infctl.domain.operations.intents import CLOSED
-from infctl.ports.store import Compare, Get, Store
+from infctl.ports.store import Compare, Get, KeyValue, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records.cluster import GroupSpec
+from infctl.store.records.cluster import EndpointRecord, GroupSpec, PoolSpec
 from infctl.store.records.intents import Disruption, Disruptions, Intent, IntentStatus
 
 
@@ -47,6 +54,51 @@ async def check_permits(store: Store, keys: Keys, record: Disruptions) -> Permit
             permits.holders[group] = f"intent {permit.intent}"
         permits.valid[group] = permit
     return permits
+
+
+def decode_endpoints(kvs: Iterable[KeyValue]) -> list[EndpointRecord]:
+    """Leave out those that cannot be decoded, which get no requests."""
+    endpoints = []
+    for kv in kvs:
+        with contextlib.suppress(BadRecord):
+            endpoints.append(decode(EndpointRecord, kv.value))
+    return endpoints
+
+
+async def find_blocks(store: Store, keys: Keys, launches: Set[str], *, below_min: bool) -> dict[str, DisruptionBlock]:
+    """Return what keeps these launches from all being stopped, by group. Raises StoreError or BadRecord.
+
+    They take turns within the disruption budget, so only the permits of other groups block them.
+    """
+    endpoints = decode_endpoints((await store.range(keys.endpoints)).kvs)
+    groups = {endpoint.group for endpoint in endpoints if endpoint.launch in launches}
+    ready = [endpoint for endpoint in endpoints if endpoint.state == "ready"]
+    leaving = [endpoint for endpoint in ready if endpoint.group in groups]
+    blocks = {}
+    for name in sorted({endpoint.pool for endpoint in leaving}):
+        spec, disruptions = (await store.txn([], [Get(keys.pool_spec(name)), Get(keys.disruption(name))])).gets
+        if not spec:  # a deleted pool has no rules
+            continue
+        pool = decode(PoolSpec, spec[0].value)
+        permits = Permits()
+        if disruptions:
+            permits = await check_permits(store, keys, decode(Disruptions, disruptions[0].value))
+        staying = [endpoint for endpoint in ready if endpoint.pool == name and endpoint.group not in groups]
+        roles = {endpoint.group: group_role(endpoint.role) for endpoint in leaving if endpoint.pool == name}
+        for group, role in roles.items():
+            block = judge(
+                group,
+                pool=name,
+                min_ready=pool.min_ready,
+                budget=pool.disruptions,
+                ready={group, *(endpoint.group for endpoint in staying if group_role(endpoint.role) == role)},
+                disrupted=permits.valid.keys() - groups,
+                holders=permits.holders,
+                below_min=below_min,
+            )
+            if block is not None:
+                blocks[group] = block
+    return blocks
 
 
 def _is_working_on(status: IntentStatus, group: str) -> bool:

@@ -4,7 +4,7 @@ Invariants: Cancel has the initial focus; only dry runs happen before the user c
 command running.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import ClassVar
 
 from textual import on
@@ -110,7 +110,7 @@ class Dialog(ModalScreen[None]):
         if job in self._started_jobs:
             self._show_jobs(self._started_jobs)
 
-    def _show_jobs(self, jobs: Iterable[Job]) -> None:
+    def _show_jobs(self, jobs: Sequence[Job]) -> None:
         """Show the effect and the dry-run output; after confirmation, the commands' output."""
         output = self.query_one("#output", Lines)
         width = max(20, output.size.width)
@@ -124,10 +124,11 @@ class Dialog(ModalScreen[None]):
                 lines.append(((f"  {outcome}", "green" if succeeded else "red"),))
         output.show(lines)
         self._fit_output()
-        if self._started_jobs:
+        has_warnings = any(line.startswith("warning:") for job in jobs for line in job.lines)  # they end a dry run
+        if self._started_jobs or has_warnings:
             output.scroll_end(animate=False)
-            if all(job.code is not None for job in self._started_jobs):
-                self.query_one("#cancel", Button).label = "Close"
+        if self._started_jobs and all(job.code is not None for job in self._started_jobs):
+            self.query_one("#cancel", Button).label = "Close"
 
     def _fit_output(self) -> None:
         """Size the scrolling output area so that the buttons always stay visible."""

@@ -47,7 +47,8 @@ def test_a_group_and_then_its_pool_are_deleted(infctl: Run, endpoint: str) -> No
         assert message in process.stderr
     assert len(asyncio.run(remaining_keys())) == 4
     process = infctl("delete", "group/a", "--force", "--confirm", "a", "-m", "replaced", **CLUSTER_ENV)
-    assert (process.returncode, process.stdout, process.stderr) == (0, "group/a deleted\n", "")
+    assert (process.returncode, process.stdout) == (0, "group/a deleted\n")
+    assert process.stderr == "warning: model x will not answer until another group serves it\n"
     assert infctl("delete", "pool/p", "--confirm", "pool/p", **CLUSTER_ENV).stdout == "pool/p deleted\n"
     assert asyncio.run(remaining_keys()) == ["endpoints/a", "groups/a/generation"]
     assert "replaced" in infctl("get", "events", "--for", "group/a", **CLUSTER_ENV).stdout

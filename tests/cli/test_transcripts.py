@@ -220,14 +220,15 @@ SESSIONS: dict[str, str] = {
         ! undrain group/b < ENTER
         wait group/b
         wait group/a""",
+    "bump": """
+        bump group/a
+        ! bump group/a < n
+        bump group/a --fence-only --yes --detach
+        wait group/a""",
     "restart": """
         restart group/b
         ! restart group/b --now < n
         restart group/b --now --yes --detach""",
-    "bump": """
-        bump group/a
-        ! bump group/a < n
-        bump group/a --fence-only --yes --detach""",
     "gpu.ls": """
         gpu ls
         ! gpu ls --node n2""",
@@ -418,7 +419,7 @@ _MASKS = tuple(
         (r"(?<=\S) {2,}", "  "),
         (r"(?<=/N  )0\b", "N"),
         (r"(?<=  N  )\d+(?=  \d  continuable)", "N"),  # tokens when its record was sent
-        (r"\b(no|\d+) streams?(?= in flight|$)", "N streams"),  # as its gateway said a moment ago
+        (r"\b(no|\d+) streams?(?= in flight|; waits|$)", "N streams"),  # as its gateway said a moment ago
         (r"^TIME (group|node)/.*\n", ""),  # how far it was at some moment
         (r"(^  TIME  AGE ago .*\n)+", "  …\n"),
         (r" +$", ""),

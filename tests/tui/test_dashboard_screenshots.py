@@ -30,7 +30,10 @@ LARGE = (200, 60)
         ("dialog", ("3", "space", "space", "ctrl+r"), {}),
     ],
 )
-async def test_with_colours(name: str, keys: tuple[str, ...], settings: dict[str, Any]) -> None:
+async def test_with_colours(
+    name: str, keys: tuple[str, ...], settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("infctl.tui.dialog.plans", lambda *_: [])  # a dry run needs a real cluster
     async with dashboard(size=SMALL, **settings) as driver:
         await driver.press(*keys)
         compare(picture(driver.app, name, light=name == "light"), DOCS / f"{name}.svg")

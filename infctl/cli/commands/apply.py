@@ -5,13 +5,13 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.options import ClusterFlags, DryRun, Reason, Yes
 from infctl.cli.runner import run_async
 from infctl.cli.spec_files import note_rollout, read_specs
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
-from infctl.client.ops.apply import ApplyResult, apply_specs
+from infctl.client.ops.apply import ApplyResult, apply_specs, forecast_apply
 from infctl.client.ops.diff import TakesEffect
 
 HELP = """Create or update pools, groups and the policy from YAML files.
@@ -49,10 +49,11 @@ def apply(
 async def _apply(files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
     specs = read_specs(files)
     cluster_target = cluster_flags.resolve()
-    if not dry_run:
-        question = f"Apply {len(specs)} document{'' if len(specs) == 1 else 's'}?"
-        confirm_change(question, Risk.LOW, cluster_target.cluster, confirm_flags, cluster_target, ask_reason=False)
     async with open_cluster(cluster_target) as (store, keys):
+        warn_downtime(await forecast_apply(store, keys, specs))
+        if not dry_run:
+            question = f"Apply {len(specs)} document{'' if len(specs) == 1 else 's'}?"
+            confirm_change(question, Risk.LOW, cluster_target.cluster, confirm_flags, cluster_target, ask_reason=False)
         async for applied in apply_specs(store, keys, specs, reason=confirm_flags.reason, dry_run=dry_run):
             changes = io.printable(format_changes(applied))
             io.out(f"{applied.address} {applied.outcome}{changes}{' (dry run)' if dry_run else ''}")

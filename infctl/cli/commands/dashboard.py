@@ -1,5 +1,6 @@
 """`infctl dashboard`: the interactive terminal dashboard."""
 
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -109,7 +110,8 @@ def _run(app: Dashboard, *, once: bool) -> None:
             raise app.failure
         for job in app.jobs.all:
             if job.arguments[0] == "drain" and job.code not in (0, None):
-                io.err(io.printable(f"the drain may still be running: infctl drain {job.arguments[1]} --monitor"))
+                targets = " ".join(takewhile(lambda word: not word.startswith("-"), job.arguments[1:]))
+                io.err(io.printable(f"the drain may still be running: infctl drain {targets} --monitor"))
         if app.return_code:
             raise typer.Exit(app.return_code)
         return

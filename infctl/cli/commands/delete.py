@@ -1,12 +1,14 @@
 """`infctl delete`: delete a group, pool, node, user or verdict."""
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from infctl.cli import io
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
+from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes
 from infctl.cli.progress import parse_target
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
@@ -41,45 +43,52 @@ def delete(
     target: Annotated[str, typer.Argument(metavar="KIND/NAME", show_default=False)],
     force: Annotated[bool, typer.Option("--force", help="Delete a group or node even if it is serving.")] = False,
     reason: Reason = "",
+    dry_run: DryRun = False,
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
     address = parse_target(target, "group", "pool", "node", "user", "verdict")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_delete(address, force, confirm_flags, cluster_flags))
+    run_async(_delete(address, confirm_flags, cluster_flags, force=force, dry_run=dry_run))
 
 
-async def _delete(target: str, force: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
-    from infctl.client.ops.delete import check, delete, delete_verdict, find_verdict, read_object
+async def _delete(
+    target: str, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags, *, force: bool, dry_run: bool
+) -> None:
+    from infctl.client.ops.delete import check, delete, delete_verdict, find_verdict, forecast_delete, read_object
 
     cluster_target = cluster_flags.resolve()
+    kind = target.partition("/")[0]
     async with open_cluster(cluster_target) as (store, keys):
-        if target.startswith(("node/", "user/")):
-            identity = await identities.check_removal(store, keys, target, force=force)
-            if identity:
+        remove: Callable[..., Awaitable[None]]
+        risk = Risk.HIGH
+        note = ""
+        if kind in ("node", "user"):
+            if identity := await identities.check_removal(store, keys, target, force=force):
                 identities.check_not_own(identity, cluster_target.tls)
-            reason = confirm_change(f"Remove {target} for good?", Risk.HIGH, target, confirm_flags, cluster_target)
-            await identities.remove(store, keys, target, reason=reason)
-            io.out(f"{target} deleted")
-            if identity is None:
-                io.err("note: remove its etcd users and member by hand; see docs/operate/runbooks/etcd-member.md")
-            return
-        if target.startswith("verdict/"):
-            key = await find_verdict(store, keys, target)
+            else:
+                note = "note: remove its etcd users and member by hand; see docs/operate/runbooks/etcd-member.md"
+            question = f"Remove {target} for good?"
+            remove = partial(identities.remove, store, keys, target)
+        elif kind == "verdict":
+            risk = Risk.MEDIUM
             question = f"Delete {target}? Engines may crash again."
-            reason = confirm_change(question, Risk.MEDIUM, target, confirm_flags, cluster_target)
-            await delete_verdict(store, keys, key, reason=reason)
-            io.out(f"{target} deleted")
-            return
-        delete_target = await read_object(store, keys, target)
-        if pool := delete_target.replica_of:
-            io.err(f"warning: {target} is a replica, so the controller will replace it; see infctl scale pool/{pool}")
-        check(delete_target, force=force)
-        if delete_target.replicas:
-            io.err(f"note: the controller will drain and remove the groups of {target} ({delete_target.replicas} now)")
-        streams = ""
-        if delete_target.serves:
-            streams = f", with {delete_target.streams} running stream{'' if delete_target.streams == 1 else 's'}"
-        reason = confirm_change(f"Delete {target}{streams}?", Risk.HIGH, target, confirm_flags, cluster_target)
-        await delete(store, keys, delete_target, reason=reason, force=force)
-        io.out(f"{target} deleted")
+            remove = partial(delete_verdict, store, keys, await find_verdict(store, keys, target))
+        else:
+            found = await read_object(store, keys, target)
+            if pool := found.replica_of:
+                hint = f"see infctl scale pool/{pool}"
+                io.err(f"warning: {target} is a replica, so the controller will replace it; {hint}")
+            check(found, force=force)
+            if found.replicas:
+                io.err(f"note: the controller will drain and remove the groups of {target} ({found.replicas} now)")
+            streams = f"{found.streams} running stream{'' if found.streams == 1 else 's'}"
+            question = f"Delete {target}, with {streams}?" if found.serves else f"Delete {target}?"
+            remove = partial(delete, store, keys, found, force=force)
+        if kind in ("group", "pool", "node"):
+            warn_downtime(await forecast_delete(store, keys, target))
+        if not dry_run:
+            await remove(reason=confirm_change(question, risk, target, confirm_flags, cluster_target))
+        io.out(f"{target} deleted{' (dry run)' if dry_run else ''}")
+        if note:
+            io.err(note)

@@ -7,7 +7,7 @@ import typer
 from infctl.cli import io
 from infctl.cli.commands.apply import format_changes
 from infctl.cli.commands.dev import parse_engine
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.options import ClusterFlags, Timeout, Wait, Yes, check_output
 from infctl.cli.output.data import print_yaml
 from infctl.cli.output.first_request import print_first_request
@@ -18,7 +18,7 @@ from infctl.cli.tree import leaf
 from infctl.client.api.gateway_tls import find_named_url
 from infctl.client.connect import open_cluster
 from infctl.client.local.cluster import specs_of
-from infctl.client.ops.apply import ApplyOutcome, apply_specs
+from infctl.client.ops.apply import ApplyOutcome, apply_specs, forecast_apply
 from infctl.client.ops.identities import list_controls, list_identities
 from infctl.client.ops.pool_changes import resume
 from infctl.client.query.chat import asks_for_key
@@ -170,6 +170,7 @@ def deploy(
             specs = specs_of([deployment.document])
             for note in (*notes, *deployment.notes):
                 io.err(io.printable(f"note: {note}"))
+            warn_downtime(await forecast_apply(store, keys, specs))
             if dry_run:
                 return print_yaml(deployment.document)
             flags = ConfirmFlags(reason, yes)
@@ -180,6 +181,7 @@ def deploy(
         async with open_pool(applied.address, "text", cluster_flags) as pool:
             retry = resume(pool.snapshot, pool.name)
             if applied.outcome is ApplyOutcome.UNCHANGED and retry.event == "rollout.retried":
+                pool.announce(retry)
                 await pool.write(retry, reason)  # the cause of its failure may have been fixed
             if wait:
                 await pool.follow(seconds)

@@ -7,13 +7,14 @@ import msgspec
 import typer
 
 from infctl.cli import io
+from infctl.cli.confirmation import warn_downtime
 from infctl.cli.options import ClusterFlags, check_output
 from infctl.cli.output.data import print_json, print_yaml
 from infctl.cli.runner import run_async
 from infctl.cli.spec_files import note_rollout, read_specs
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
-from infctl.client.ops.apply import ApplyOutcome, ApplyResult, apply_specs
+from infctl.client.ops.apply import ApplyOutcome, ApplyResult, apply_specs, forecast_apply
 from infctl.domain.errors import PartialFailure
 from infctl.store.codec import BadRecord
 from infctl.view.models import resources as resources
@@ -53,6 +54,7 @@ async def _diff(files: list[str], output: str, cluster_flags: ClusterFlags) -> b
     """Print the diff and return whether anything would change."""
     specs = read_specs(files)
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
+        warn_downtime(await forecast_apply(store, keys, specs))
         results = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
     unreadable = [
         f"the stored {applied.address} is unreadable: {applied.unreadable}" for applied in results if applied.unreadable

@@ -8,16 +8,16 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.host_drain import show_host_gateway, show_quorum, warn_left_alone, watch_host_gateway
 from infctl.cli.multi_target import confirmation_word, run_concurrently, run_each, select_targets, targets_of
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, Labels, Reason, Yes
-from infctl.cli.progress import parse_duration, show_gateway_plan, show_plan, watch_intent
+from infctl.cli.progress import parse_duration, show_gateway_plan, show_plan, warn_blocked, watch_intent
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.diagnose.quorum import forecast_quorum
-from infctl.client.ops.drain_plan import make_plan
+from infctl.client.ops.drain_plan import forecast_drains, make_plan, read_for_plans
 from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
 from infctl.client.ops.host_gateway import drain_host_gateway, gateway_of, plan_host_gateway
 from infctl.client.ops.intents import WrittenIntent, find_open, write_intent
@@ -26,14 +26,16 @@ from infctl.domain.model import Limits
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
+from infctl.view.state.snapshot import Snapshot
 
 HELP = """Let a group, or every group with ranks on a node, finish its streams, then stop it until it is undrained.
 
 Gateways stop sending it new requests. By default, streams still running after two minutes migrate to another group in
 the pool if they can, and SIGTERM comes 30 seconds before the deadline; a short deadline shortens both. Streams that can
 neither finish nor migrate fail with an explicit error. The deadline includes waits for the pool's minReady and
-disruption budget. Draining a node also cordons it, and drains the gateway of the same name if another gateway can
-serve. It warns if stopping the host would stop a member of etcd.
+disruption budget, and no group stops while these rules block another one of the same command. Draining a node also
+cordons it, and drains the gateway of the same name if another gateway can serve. The command names each model that will
+not answer, and warns if stopping the host would stop a member of etcd.
 
 A drained gateway is not stopped and cuts nothing: it fails /ready, so that load balancers move on, and serves whatever
 still arrives. The command ends when it is idle, or with exit code 4 at the deadline. A node's gateway that does not
@@ -147,8 +149,11 @@ async def _drain(
             target: await plan_gateway_drain(store, keys, target, targets) for target in targets if is_gateway(target)
         }
         groups_and_nodes = [target for target in targets if target not in gateways]
+        snapshot = await read_for_plans(store, keys) if groups_and_nodes else Snapshot()
         plans = {
-            target: await make_plan(store, keys, target, deadline, below_min=below_min, beside=groups_and_nodes)
+            target: await make_plan(
+                store, keys, snapshot, target, deadline, below_min=below_min, beside=groups_and_nodes
+            )
             for target in groups_and_nodes
         }
         nodes = [target for target in targets if target.startswith("node/")]
@@ -164,6 +169,8 @@ async def _drain(
         for gateway in host_gateways.values():
             show_host_gateway(gateway, gateway_deadline)
         show_quorum(quorum)
+        warn_blocked(plans.values())
+        warn_downtime(forecast_drains(snapshot, plans.values(), below_min=below_min))
         if dry_run:
             return
         reason = confirm_change(
@@ -176,7 +183,8 @@ async def _drain(
             if target in gateways:
                 written = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, gateway_deadline)
             else:
-                parameters = {"deadline_s": plans[target].schedule.kill, "below_min": below_min}
+                plan = plans[target]
+                parameters = {"deadline_s": plan.schedule.kill, "below_min": below_min, "launches": plan.launches}
                 written = await write_intent(
                     store, keys, IntentKind.DRAIN, target, reason=reason, parameters=parameters
                 )

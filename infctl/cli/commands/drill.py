@@ -13,7 +13,7 @@ from infctl.cli import io
 from infctl.cli.commands.dev import Engine, parse_engine
 from infctl.cli.commands.drill_check import command as check_command
 from infctl.cli.commands.drill_check import print_note
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.options import ClusterFlags, NoHeaders, Reason, TableFormat, Yes, check_output
 from infctl.cli.output.data import print_json, print_lines, print_yaml
 from infctl.cli.output.table import print_cells
@@ -25,8 +25,9 @@ from infctl.client.drill.parity import ParityRun
 from infctl.client.drill.run import DrillRun
 from infctl.client.drill.target import DrillTarget, is_dev, open_dev_target, open_fresh_target, open_live_target
 from infctl.client.local.processes import send
+from infctl.client.state.read import read_prefixes
 from infctl.config.documents.drill import find, shipped
-from infctl.domain.drill.model import Drill, for_live, for_slow_engine
+from infctl.domain.drill.model import Drill, Which, for_live, for_slow_engine
 from infctl.domain.drill.model import untimed as without_times
 from infctl.domain.drill.outcome import Outcome
 from infctl.domain.drill.plan import PlanRefusal, aim, draw_faults
@@ -39,6 +40,7 @@ from infctl.view.drill.report import DrillReportView
 from infctl.view.drill.report import report as build_report
 from infctl.view.drill.trend import trends
 from infctl.view.humanize import age
+from infctl.view.state import downtime
 
 HELP = """Inject a fault and verify the recovery guarantees.
 
@@ -218,6 +220,9 @@ async def _show_targets(drills: list[Drill], target: DrillTarget, seed: int) -> 
             if hit.groups:
                 alternative = f", or of whichever group is {'busiest' if hit.moves else 'least busy'} by then"
             io.err(f"{drill.name}: {fault.act} {io.printable(hit.what)}{alternative}")
+            if fault.which is Which.ONLY:
+                snapshot = await read_prefixes(target.store, target.keys, downtime.PREFIXES)
+                warn_downtime(downtime.forecast_downtime(snapshot, dict.fromkeys(hit.groups, downtime.UNTIL_RESTARTED)))
 
 
 async def _run_drills(drills: list[Drill], target: DrillTarget, seed: int | None, as_json: bool) -> int:

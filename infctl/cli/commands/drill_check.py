@@ -75,7 +75,7 @@ def check(
         async with open_live_target(cluster_target, pool, harmless=True) as target:  # `choose_kill` asks the policy
             snapshot = await read_prefixes(target.store, target.keys, PREFIXES)
             kill = await choose_kill(target, snapshot, force=force)
-            _show_effects(kill)
+            _show_effects(kill, target.model)
             if dry_run:
                 return 0
             with hold_drill_lock("check"):
@@ -89,12 +89,16 @@ def check(
     raise typer.Exit(run_async(run_on_cluster()))
 
 
-def _show_effects(kill: Drill | PlanRefusal) -> None:
+def _show_effects(kill: Drill | PlanRefusal, model: str) -> None:
     io.err(f"throughput: one replica gets up to {STREAMS} more streams, which slow its other requests")
     if isinstance(kill, PlanRefusal):
         io.err(io.printable(f"kill: skipped, because {kill.why}; {kill.hint}"))
     elif kill.single:
-        io.err("kill: one rank of the only replica is killed; all requests wait until the model has loaded again")
+        io.err(
+            io.printable(
+                f"kill: one rank of the only replica is killed; all requests wait until {model} has loaded again"
+            )
+        )
     else:
         io.err("kill: one rank of the busiest replica is killed; its streams move, and it loads the model again")
 

@@ -5,14 +5,14 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.multi_target import confirmation_word, run_each, targets_of
-from infctl.cli.options import BelowMin, ClusterFlags, Confirm, Reason, Wait, Yes
+from infctl.cli.options import BelowMin, ClusterFlags, Confirm, DryRun, Reason, Wait, Yes
 from infctl.cli.progress import parse_duration, show_plan, watch_intent
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
-from infctl.client.ops.drain_plan import DrainPlan, make_plan
+from infctl.client.ops.drain_plan import DrainPlan, forecast_restarts, make_plan, read_for_plans
 from infctl.client.ops.intents import write_intent
 from infctl.domain.errors import InfctlError
 from infctl.domain.operations.intents import IntentKind
@@ -52,31 +52,26 @@ def restart(
     now: Annotated[bool, typer.Option("--now", help="Kill it without draining.")] = False,
     below_min: BelowMin = False,
     wait: Wait = True,
+    dry_run: DryRun = False,
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
     targets = targets_of(target, "group")
     seconds = parse_duration(deadline) if deadline else 0.0
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_restart(targets, seconds, confirm_flags, cluster_flags, now=now, below_min=below_min, wait=wait))
-
-
-async def _restart(
-    targets: list[str],
-    deadline: float,
-    confirm_flags: ConfirmFlags,
-    cluster_flags: ClusterFlags,
-    *,
-    now: bool,
-    below_min: bool,
-    wait: bool,
-) -> None:
     cluster_target = cluster_flags.resolve()
-    async with open_cluster(cluster_target) as (store, keys):
-        plans = await plan_restarts(store, keys, targets, deadline, below_min=below_min, wait=wait, now=now)
-        question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"
-        reason = confirm_change(question, Risk.MEDIUM, confirmation_word(targets), confirm_flags, cluster_target)
-        await run_restarts(store, keys, plans, reason, below_min=below_min, wait=wait, now=now)
+
+    async def run() -> None:
+        async with open_cluster(cluster_target) as (store, keys):
+            plans = await plan_restarts(store, keys, targets, seconds, below_min=below_min, wait=wait, now=now)
+            if dry_run:
+                return
+            question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"
+            word = confirmation_word(targets)
+            confirmed_reason = confirm_change(question, Risk.MEDIUM, word, confirm_flags, cluster_target)
+            await run_restarts(store, keys, plans, confirmed_reason, below_min=below_min, wait=wait, now=now)
+
+    run_async(run())
 
 
 async def plan_restarts(
@@ -91,9 +86,16 @@ async def plan_restarts(
     later: bool = False,
 ) -> dict[str, DrainPlan]:
     """Print and return the plan for each group. `later`: even the first waits for other groups."""
-    plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
+    if not targets:
+        return {}
+    snapshot = await read_for_plans(store, keys)
+    plans = {
+        target: await make_plan(store, keys, snapshot, target, deadline, below_min=below_min) for target in targets
+    }
     for index, plan in enumerate(plans.values()):
         show_plan(plan, "restart", at_once=now, later=wait and (later or index > 0))
+    groups = [target.removeprefix("group/") for target in targets]
+    warn_downtime(forecast_restarts(snapshot, groups, below_min=below_min, wait=wait, now=now))
     return plans
 
 

@@ -99,7 +99,7 @@ Examples:
 RESTART = """Restart all groups of a pool while it keeps serving.
 
 Replicas are replaced by a rollout. Hand-written groups then restart one after the other, as with `infctl restart`;
-drained ones stay stopped.
+drained ones stay stopped. It warns first if the pool has too few groups to keep serving.
 
 \b
 Examples:
@@ -242,6 +242,8 @@ def restart(
             plans = await plan_restarts(store, keys, groups, below_min=below_min, wait=wait, later=bool(change))
             if not (change or plans):
                 return io.out(f"{pool.address} has no {'outdated ' if outdated else ''}groups to restart")
+            if change:
+                pool.announce(change)
             if not dry_run:
                 question = f"Restart {'these' if outdated else 'all'} groups of {pool.address}?"
                 confirmed_reason = confirm_change(

@@ -32,7 +32,8 @@ async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_r
     # The agent grants the roles that the new daemons need, and a newer gateway works with older node daemons.
     services = [units.AGENT, *reversed(units.list_daemons(state))]
     if dry_run:
-        return on_progress(f"would restart {', '.join(services)} with infctl {__version__}")
+        etcd = ", and etcd if it has a later patch release and the quorum can spare it" if state.is_control else ""
+        return on_progress(f"would restart {', '.join(services)} with infctl {__version__}{etcd}")
     python = await installation.provide(on_progress, force=force)
     await units.check_config(units.NODED, FOLDER / "node.yaml", python)
     if state.is_control:

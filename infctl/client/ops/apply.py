@@ -15,6 +15,7 @@ from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.diff import FieldChange, changes, unified
 from infctl.client.ops.specs import Spec, address, key_of
 from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, NotFound
 from infctl.ports.store import Compare, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
@@ -22,6 +23,7 @@ from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
 from infctl.store.records.cluster import CANARY_PROMPT, LEGACY_CANARY_PROMPT, GroupSpec, PoolSpec
 from infctl.store.stamp import now_text
+from infctl.view.state import downtime
 
 _TRIES = 4
 
@@ -59,6 +61,14 @@ async def apply_specs(
                 _keep_stored(spec, _decode_spec(spec, await store.get(key_of(keys, spec))))
     for spec in specs:
         yield await _apply(store, keys, spec, reason, dry_run)
+
+
+async def forecast_apply(store: Store, keys: Keys, specs: Sequence[Spec]) -> list[str]:
+    """Say which models will not answer if these specs are applied. Raises StoreError."""
+    snapshot = await read_prefixes(store, keys, downtime.PREFIXES)
+    pools = {name: Stored[Spec](pool, {}) for name, pool in snapshot.pools.items()}
+    to_store = [_keep_stored(spec, pools.get(spec.name)) if isinstance(spec, PoolSpec) else spec for spec in specs]
+    return downtime.forecast_specs(snapshot, to_store)
 
 
 async def _check_pools(store: Store, keys: Keys, specs: Sequence[Spec]) -> None:

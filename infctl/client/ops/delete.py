@@ -16,6 +16,8 @@ from infctl.ports.store import Compare, Delete, Op, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import EventRecord, GroupSpec
+from infctl.view.state import downtime
+from infctl.view.state.drains import groups_on
 
 _MAX_LISTED_GROUPS = 5
 
@@ -62,6 +64,16 @@ def check(target: DeleteTarget, *, force: bool) -> None:
             reason="StillServes",
             hint=f"run infctl drain {target.address} first; with --force its streams migrate or fail",
         )
+
+
+async def forecast_delete(store: Store, keys: Keys, address: str) -> list[str]:
+    """Say which models and data are lost with this pool, group or node. Raises StoreError."""
+    kind, _, name = address.partition("/")
+    snapshot = await read_prefixes(store, keys, downtime.PREFIXES)
+    if kind == "pool":
+        return downtime.forecast_lost_names(snapshot, {name: set()}) + downtime.forecast_lost_kv(snapshot, name, None)
+    groups = groups_on(snapshot, name) if kind == "node" else [name]
+    return downtime.forecast_downtime(snapshot, dict.fromkeys(groups, downtime.FOR_GOOD))
 
 
 async def _check_pool_deletable(store: Store, keys: Keys, name: str, revision: int) -> DeleteTarget:

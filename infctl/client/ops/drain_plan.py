@@ -4,31 +4,30 @@ Stream outcomes are a forecast; everything else is the current state.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from infctl.client.state.read import read_available
-from infctl.domain.engine.embedding import group_role
 from infctl.domain.errors import NotFound
 from infctl.domain.model import CONTINUED
-from infctl.domain.operations.disruption import DisruptionBlock, judge
+from infctl.domain.operations.disruption import DisruptionBlock
 from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.drain_forecast import Forecast, RunningStream, forecast
 from infctl.domain.request.phases import RUNNING
 from infctl.ports.store import Store
-from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.permits import check_permits
+from infctl.store.permits import find_blocks
 from infctl.store.records.cluster import Drain, EndpointRecord
-from infctl.store.records.intents import Disruptions
 from infctl.store.stamp import ms_of, now_ms
+from infctl.view.humanize import duration
+from infctl.view.state.downtime import UNTIL_RESTARTED, forecast_downtime
 from infctl.view.state.drains import executors, groups_on
 from infctl.view.state.snapshot import Snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class GroupPlan:
-    """One affected group. `waits` is the rule that would block it now.
+    """One affected group. `waits` is the rule that would block it now, with all groups that stop beside it.
 
     `forecast` is for its streams, or None if there are none or too little is known about them. `replaced`:
     a drain of its node waits for the controller to start another group.
@@ -49,7 +48,8 @@ class GroupPlan:
 class DrainPlan:
     """`executors` are the nodes whose daemons carry out the drain, and `unresponsive` those not responding.
 
-    `schedule` is relative to the start of the drain.
+    `schedule` is relative to the start of the drain. `launches` are all that the command stops together, and `blocks`
+    the rules that keep every one of them running for now.
     """
 
     target: str
@@ -57,26 +57,33 @@ class DrainPlan:
     unresponsive: tuple[str, ...]
     groups: tuple[GroupPlan, ...]
     schedule: DrainSchedule
+    launches: tuple[str, ...] = ()
+    blocks: tuple[DisruptionBlock, ...] = ()
 
     @property
     def streams(self) -> int:
         return sum(group.streams for group in self.groups)
 
 
+async def read_for_plans(store: Store, keys: Keys) -> Snapshot:
+    """Raises StoreError."""
+    return await read_available(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
+
+
 async def make_plan(
     store: Store,
     keys: Keys,
+    snapshot: Snapshot,
     target: str,
     deadline: float = 0.0,
     *,
     below_min: bool = False,
     beside: Iterable[str] = (),
 ) -> DrainPlan:
-    """Plan from one snapshot. The default deadline is the spec's; for a node, the longest of its groups.
+    """Plan the stop of a group or node. The default deadline is the spec's; for a node, the longest of its groups.
 
     `beside` are groups and nodes drained at the same time, which take no streams. Raises NotFound or StoreError.
     """
-    snapshot = await read_available(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
     kind, _, name = target.partition("/")
     if kind == "group":
         if name not in snapshot.groups:
@@ -94,16 +101,20 @@ async def make_plan(
         min(t.hand_over for t in timers),
         max(t.kill_grace for t in timers),
     )
-    disrupted = await _read_disrupted(store, keys, snapshot, names)
     leaving = frozenset(names).union(*(_groups_of(snapshot, other) for other in beside))
+    launches = {snapshot.endpoints[group].launch for group in leaving & snapshot.endpoints.keys()}
+    blocks = await find_blocks(store, keys, launches, below_min=below_min)
+    may_replace = _can_place_replacements(snapshot, {target, *beside})
     return DrainPlan(
         target=target,
         executors=tuple(nodes),
         unresponsive=tuple(node for node in nodes if node not in snapshot.node_leases),
         groups=tuple(
-            _plan_group(snapshot, group, below_min, disrupted, schedule, leaving, kind == "node") for group in names
+            _plan_group(snapshot, group, blocks, schedule, leaving, may_replace and kind == "node") for group in names
         ),
         schedule=schedule,
+        launches=tuple(sorted(launches)),
+        blocks=tuple(dict.fromkeys(blocks.values())),
     )
 
 
@@ -112,45 +123,65 @@ def _groups_of(snapshot: Snapshot, address: str) -> list[str]:
     return [name] if kind == "group" else groups_on(snapshot, name)
 
 
-async def _read_disrupted(store: Store, keys: Keys, snapshot: Snapshot, names: Iterable[str]) -> frozenset[str]:
-    """Return the groups of these pools that are being disrupted."""
-    groups: set[str] = set()
-    for pool in {snapshot.groups[name].pool for name in names}:
-        if (kv := await store.get(keys.disruption(pool))) is not None:
-            permits = await check_permits(store, keys, decode(Disruptions, kv.value))
-            groups.update(permits.valid)
-    return frozenset(groups)
+def _can_place_replacements(snapshot: Snapshot, targets: set[str]) -> bool:
+    """Check that the controller runs and has another node. Whether that has room shows only once it tries."""
+    cordoned = {node for node, spec in snapshot.node_specs.items() if spec.cordoned}
+    return snapshot.pause is None and any(
+        f"node/{node}" not in targets for node in snapshot.node_leases.keys() - cordoned
+    )
+
+
+def _is_ready(snapshot: Snapshot, group: str) -> bool:
+    return group in snapshot.endpoints and snapshot.endpoints[group].state == "ready"
+
+
+def _is_kept_by_min_ready(snapshot: Snapshot, group: str) -> bool:
+    """Check whether the group stops only once another one serves in its place."""
+    pool = snapshot.pools.get(snapshot.groups[group].pool)
+    return pool is not None and pool.min_ready > 0 and _is_ready(snapshot, group)
+
+
+def forecast_drains(snapshot: Snapshot, plans: Iterable[DrainPlan], *, below_min: bool) -> list[str]:
+    """Say which models will not answer once all these drains have finished."""
+    stopping = {}
+    for plan in plans:
+        for group in plan.groups:
+            how_long = f"until you undrain {plan.target}"
+            if group.replaced:
+                how_long = f"unless a replacement finds room and is ready within {duration(plan.schedule.replace_by)}"
+            if below_min or not _is_kept_by_min_ready(snapshot, group.name):
+                stopping[group.name] = how_long
+    return forecast_downtime(snapshot, stopping)
+
+
+def forecast_restarts(
+    snapshot: Snapshot, groups: Sequence[str], *, below_min: bool, wait: bool, now: bool
+) -> list[str]:
+    """Say which models will not answer at some time while these groups restart."""
+    stopping = [group for group in groups if now or below_min or not _is_kept_by_min_ready(snapshot, group)]
+
+    def takes_turns(group: str) -> bool:
+        pool = snapshot.pools.get(snapshot.groups[group].pool)
+        return wait or (not now and pool is not None and pool.disruptions <= 1)
+
+    batches = [[group] for group in stopping if takes_turns(group)]
+    batches.append([group for group in stopping if not takes_turns(group)])
+    forecasts = (forecast_downtime(snapshot, dict.fromkeys(batch, UNTIL_RESTARTED)) for batch in batches)
+    return sorted({sentence for sentences in forecasts for sentence in sentences})
 
 
 def _plan_group(
     snapshot: Snapshot,
     name: str,
-    below_min: bool,
-    disrupted: frozenset[str],
+    blocks: Mapping[str, DisruptionBlock],
     schedule: DrainSchedule,
     leaving: frozenset[str],
-    by_node: bool,
+    may_replace: bool,
 ) -> GroupPlan:
     spec = snapshot.groups[name]
     status = snapshot.group_status.get(name)
     endpoint = snapshot.endpoints.get(name)
     pool = snapshot.pools.get(spec.pool)
-    ready = {
-        other.group
-        for other in snapshot.endpoints.values()
-        if other.pool == spec.pool and other.state == "ready" and group_role(other.role) == spec.role
-    }
-    waits = None
-    if pool is not None:
-        waits = judge(
-            name,
-            pool=pool.name,
-            min_ready=pool.min_ready,
-            budget=pool.disruptions,
-            ready=ready,
-            disrupted=disrupted,
-            below_min=below_min,
-        )
     loads = [g.launches.get(endpoint.launch) for g in snapshot.gateways.values()] if endpoint else []
     known_loads = [load for load in loads if load]
     hold = snapshot.holds.get(name)
@@ -161,11 +192,11 @@ def _plan_group(
         state=hold.state if hold else phase,
         serves=endpoint is not None,
         streams=sum(load.streams for load in known_loads),
-        waits=waits,
+        waits=blocks.get(name),
         forecast=_forecast_streams(snapshot, endpoint, sum(load.tokens for load in known_loads), schedule, leaving)
         if endpoint
         else None,
-        replaced=by_node and bool(spec.template_hash) and name in ready and snapshot.pause is None,
+        replaced=may_replace and bool(spec.template_hash) and _is_ready(snapshot, name),
         launch_wait=pool.launch_wait if pool else 0.0,
     )
 

@@ -34,7 +34,7 @@ from infctl.view.state.snapshot import Snapshot
 class PoolChange:
     """A new `spec` and new fields of the rollout record; with neither, `outcome` says why nothing changes.
 
-    `event` is the event's kind. `stops`: running groups will be drained.
+    `event` is the event's kind. `stops`: running groups will be drained. `continues`: a halted rollout goes on.
     """
 
     outcome: str
@@ -42,6 +42,7 @@ class PoolChange:
     spec: PoolSpec | None = None
     control: dict[str, Any] = field(default_factory=dict)
     stops: bool = False
+    continues: bool = False
 
 
 def scale(
@@ -115,9 +116,11 @@ def resume(snapshot: Snapshot, name: str) -> PoolChange:
     control = snapshot.rollouts.get(name, RolloutControl())
     status = snapshot.pool_status.get(name)
     if control.paused:
-        return PoolChange("rollout resumed", "rollout.resumed", control={"paused": False})
+        return PoolChange("rollout resumed", "rollout.resumed", control={"paused": False}, continues=True)
     if status is not None and (status.state in FAILED or status.host_failures or status.sleep.failed_starts):
-        return PoolChange("rollout retried", "rollout.retried", control={"retries": control.retries + 1})
+        return PoolChange(
+            "rollout retried", "rollout.retried", control={"retries": control.retries + 1}, continues=True
+        )
     return PoolChange("rollout is not paused")
 
 
@@ -131,7 +134,7 @@ def promote(snapshot: Snapshot, name: str) -> PoolChange:
     _refuse_failed(snapshot, name, FAILED)
     if snapshot.rollouts.get(name, RolloutControl()).promoted == wanted_hash:
         return PoolChange("rollout is already promoted")
-    return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted_hash})
+    return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted_hash}, continues=True)
 
 
 def restart(snapshot: Snapshot, name: str) -> PoolChange:

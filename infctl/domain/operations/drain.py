@@ -62,6 +62,11 @@ class DrainSchedule:
         stop = deadline - min(grace, deadline / 2)
         return DrainSchedule(min(hand_over, stop / 2), stop, deadline)
 
+    @property
+    def replace_by(self) -> float:
+        """When to stop waiting for a replacement, so that half of the time is left for the streams."""
+        return self.stop / 2
+
 
 @dataclass(frozen=True, slots=True)
 class Drain:
@@ -95,8 +100,7 @@ class Drain:
 
     @property
     def replace_by(self) -> float:
-        """When to stop waiting for a replacement, so that half of the time is left for the streams."""
-        return self.began + self.instants.stop / 2
+        return self.began + self.instants.replace_by
 
     def limit_conversations(self, now: float) -> float:
         """Return for how long warm conversations may go on from the withdrawal. Their last steps need time too."""
@@ -120,8 +124,9 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
     match event:
         case ev.Began(launch, serving, ending) if drain.stage is Stage.ASKING and not drain.launch:
             return _begin(replace(drain, launch=launch), serving, ending, now)
-        case ev.Permitted() if drain.stage is Stage.ASKING:
-            return _withdraw(replace(drain, permitted=True, blocked="", rule=""))
+        case ev.Permitted(serving) if drain.stage is Stage.ASKING:
+            permitted = replace(drain, permitted=True, blocked="", rule="")
+            return _withdraw(permitted) if serving else _stop(permitted, now)
         case ev.Permitted() if not drain.permitted:
             return drain, (ev.GiveBackPermission(),)
         case ev.Blocked(rule, why) if drain.stage is Stage.ASKING:

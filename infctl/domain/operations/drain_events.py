@@ -27,7 +27,10 @@ class GatewayLoad:
 
 @dataclass(frozen=True, slots=True)
 class Began:
-    """`launch` is to be stopped ("": none). `serving`: gateways may route to it. `ending`: it is already stopping."""
+    """`launch` is to be stopped ("": none). `ending`: it is already stopping.
+
+    `serving`: gateways may route to it, or it stops together with other launches, so it needs permission.
+    """
 
     launch: str
     serving: bool
@@ -36,7 +39,9 @@ class Began:
 
 @dataclass(frozen=True, slots=True)
 class Permitted:
-    """The disruption is allowed and has been recorded."""
+    """The disruption is allowed and has been recorded. A launch that is not `serving` has no endpoint to withdraw."""
+
+    serving: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.operations.planner.spec import Placement
-from infctl.store.records.cluster import Drain, NodeSpec, RoleSpec
+from infctl.store.codec import encode
+from infctl.store.records.cluster import Drain, GroupStatus, NodeSpec, PoolSpec, RoleSpec
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
 from tests.support.store.etcd import BINARIES
@@ -89,3 +90,38 @@ async def test_multi_host_group_leaves_drained_member(tmp_path: Path) -> None:
         await until(lambda: cluster.events("group.removed"), SETTLE_S, "the drained group is removed")
         (new,) = (await cluster.settled()).values()
         assert member not in {host.node for host in new.hosts}
+
+
+async def test_blocked_node_drain_stops_no_pool(tmp_path: Path) -> None:
+    async with templated(tmp_path, nodes=1, replicas=2) as cluster:
+        for name, arguments in {"solo": (), "slow": ("--sim-load-seconds", "3000")}.items():
+            role = RoleSpec(replicas=1, template=cluster.template(*arguments), placement=Placement(use_gpus=False))
+            pool = PoolSpec(name=name, model=name, min_ready=0, roles={"unified": role})
+            await cluster.store.put(cluster.keys.pool_spec(name), encode(pool))
+        groups = ["solo-0", "tiny-0", "tiny-1"]
+        before = await cluster.ready(*groups)
+
+        _, _, plan = await cluster.cli("drain", "node/n1", "--dry-run")
+        code, out, err = await cluster.cli("drain", "node/n1", "--yes", "--deadline", "8s")
+        assert (code, out) == (6, ""), err
+        assert [await cluster.endpoint(group) for group in groups] == list(before)
+        assert (await cluster.read_record(cluster.keys.group_status("slow-0"), GroupStatus)).phase == "loading"
+        assert [line for line in plan.splitlines() if line.startswith("warning: ") and "etcd" not in line] == [
+            "warning: nothing stops while MinReady blocks the drain: pool/tiny needs 1 ready, 0 would be left",
+            "warning: model slow will not answer until you undrain node/n1",
+            "warning: model solo will not answer until you undrain node/n1",
+        ]
+
+        code, out, err = await cluster.cli("drain", "node/n1", "--yes", "--allow-below-min")
+        assert code == 0 and "model tiny will not answer" in err, out + err
+        assert not (await cluster.store.range(cluster.keys.endpoints)).kvs
+
+
+async def test_drains_of_one_command_are_decided_together(tmp_path: Path) -> None:
+    async with templated(tmp_path, nodes=2, replicas=2) as cluster:
+        groups = await cluster.groups()
+        for targets in (["node/n1", "node/n2"], [f"group/{group}" for group in groups]):
+            async with ready_counts(cluster) as counts:
+                code, _, err = await cluster.cli("drain", *targets, "--yes", "--deadline", "4s")
+            assert (code, min(counts)) == (6, 2), err
+            assert "will not answer" not in err

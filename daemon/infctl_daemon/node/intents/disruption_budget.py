@@ -14,8 +14,8 @@ from infctl.domain.operations.disruption import DisruptionBlock, judge
 from infctl.ports.store import Compare, Get, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
 from infctl.store.keys import Keys
-from infctl.store.permits import check_permits
-from infctl.store.records.cluster import EndpointRecord, PoolSpec
+from infctl.store.permits import check_permits, decode_endpoints
+from infctl.store.records.cluster import PoolSpec
 from infctl.store.records.controller import PoolStatus
 from infctl.store.records.intents import Disruption, Disruptions
 from infctl.store.stamp import now_text
@@ -90,14 +90,11 @@ class DisruptionBudget:
         txn = await self._store.txn([], [Get(key), Get(self._keys.endpoints, prefix=True)])
         kv = txn.gets[0][0] if txn.gets[0] else None
         value = kv.value if kv else encode(Disruptions(pool=pool))
-        ready: dict[str, str] = {}
-        for endpoint_kv in txn.gets[1]:
-            try:
-                endpoint = decode(EndpointRecord, endpoint_kv.value)
-            except BadRecord:
-                continue
-            if endpoint.pool == pool and endpoint.state == "ready":
-                ready[endpoint.group] = group_role(endpoint.role)
+        ready = {
+            endpoint.group: group_role(endpoint.role)
+            for endpoint in decode_endpoints(txn.gets[1])
+            if endpoint.pool == pool and endpoint.state == "ready"
+        }
         return kv, decode_stored(Disruptions, value), ready
 
 

@@ -20,6 +20,7 @@ from infctl.domain.operations.disruption import REPLACE_FIRST, DisruptionBlock
 from infctl.domain.operations.drain import Drain, DrainSchedule, Result, Stage
 from infctl.domain.operations.drain_progress import progress
 from infctl.store.codec import BadRecord
+from infctl.store.permits import find_blocks
 from infctl.store.records.intents import DrainProgress
 from infctl.store.stamp import now_ms, now_text, text_of
 from infctl_daemon.node.context import NodeContext
@@ -42,6 +43,7 @@ class DrainRequest:
     `replace_first`: the group keeps serving while the controller starts its replacement.
     `old_launch`: the launch that a restart ends, if that is known.
     `is_faulty`: it runs a template that is being reverted, so its conversations should not stay.
+    `beside`: the other launches that the same command stops. None stops while a rule blocks one of them.
     """
 
     intent: str
@@ -54,6 +56,7 @@ class DrainRequest:
     replace_first: bool = False
     old_launch: str | None = None
     is_faulty: bool = False
+    beside: frozenset[str] = frozenset()
 
 
 class GroupDrain:
@@ -112,10 +115,10 @@ class GroupDrain:
             launch = group.launch if group.phase in ALIVE or group.phase is Phase.ENDING else ""
             if self._request.resumed and self._request.old_launch not in (None, launch):
                 launch = ""  # it has ended, so the restart only waits for its successor
-            serving = group.phase not in _NEVER_SERVED
+            must_ask = self._is_serving or bool(self._request.beside)
             self._context.recorder.initial("drain", name, self.state)
             self._loop.listeners.add(self._on_group_changed)
-            self.feed(ev.Began(launch, serving, group.phase is Phase.ENDING))
+            self.feed(ev.Began(launch, must_ask, group.phase is Phase.ENDING))
             self._on_gateways_changed()
             streams = self.state.streams
             await self.finished.wait()
@@ -154,6 +157,10 @@ class GroupDrain:
 
     def undrain(self, by: str) -> None:
         self.feed(ev.UndrainAsked(by))
+
+    @property
+    def _is_serving(self) -> bool:
+        return self._loop.state.phase not in _NEVER_SERVED
 
     @property
     def hosts_left(self) -> list[str]:
@@ -253,24 +260,31 @@ class GroupDrain:
             self.feed(ev.StoreFailed(effect_name))
 
     async def _request_permit(self) -> None:
-        pool = self._context.cluster.pools.get(self._pool)
-        if pool is None:
-            self.feed(ev.Permitted())  # a deleted pool has no disruption budget
-            return
         if self._loop.state.phase is Phase.PUBLISHING:
             # After a lost lease its endpoint is about to return. Until then it would pass for a group that does not
             # serve, and be stopped without regard for minReady.
             self.feed(ev.StoreFailed("AskPermission"))
             return
+        block = await self._acquire()
+        self.feed(ev.Permitted(self._is_serving) if block is None else ev.Blocked(block.rule, block.why))
+
+    async def _acquire(self) -> DisruptionBlock | None:
+        """Take the group's permit, or return why it must wait. Raises StoreError or BadRecord."""
+        context = self._context
         group = self.state.group
         request = self._request
+        pool = context.cluster.pools.get(self._pool)
         may_wait = request.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
-        block: DisruptionBlock | None
-        if may_wait and await self._budget.awaits_replacement(group, pool.name, request.intent):
-            block = REPLACE_FIRST
-        else:
-            block = await self._budget.acquire(group, pool, request.intent, below_min=request.below_min)
-        self.feed(ev.Permitted() if block is None else ev.Blocked(block.rule, block.why))
+        can_be_replaced = pool is not None and self._is_serving
+        if may_wait and can_be_replaced and await self._budget.awaits_replacement(group, self._pool, request.intent):
+            return REPLACE_FIRST
+        if request.beside:
+            launches = request.beside | {self.state.launch}
+            if blocks := await find_blocks(context.store, context.keys, launches, below_min=request.below_min):
+                return blocks.get(group) or blocks[min(blocks)]
+        if pool is None:  # a deleted pool has no disruption budget
+            return None
+        return await self._budget.acquire(group, pool, request.intent, below_min=request.below_min)
 
     async def _withdraw(self, launch: str) -> None:
         executor = self._loop.executor

@@ -233,9 +233,10 @@ class IntentHandlers:
         began = asyncio.get_running_loop().time() - max(0.0, now_ms() - status.began_ms) / 1000.0
         progressed = asyncio.Event()
         drains: dict[str, GroupDrain] = {}
-        for group in groups:
-            if (loop := self._loop_of(group)) is None or group not in specs:
-                continue
+        loops = {group: loop for group in groups if (loop := self._loop_of(group)) is not None and group in specs}
+        # the command lists those of other nodes too, but it cannot know the ones that have started since
+        launches = frozenset(intent.parameters.get("launches", ())) | {loop.state.launch for loop in loops.values()}
+        for group, loop in loops.items():
             timers = specs[group][0].drain
             request = DrainRequest(
                 intent.intent,
@@ -248,6 +249,7 @@ class IntentHandlers:
                 resumed=resumed,
                 old_launch=status.launch,
                 replace_first=bool(specs[group][0].template_hash) and intent.target.startswith("node/"),
+                beside=launches - {loop.state.launch, ""},
             )
             drains[group] = GroupDrain(
                 self._context, loop, request, self.view, self._budget, progressed.set, self._release_group

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from infctl.cli.progress import show_plan, watch_intent
-from infctl.client.ops.drain_plan import make_plan
+from infctl.client.ops.drain_plan import make_plan, read_for_plans
 from infctl.client.ops.intent_result import combine_statuses
 from infctl.client.ops.intents import find_open, write_intent
 from infctl.domain.errors import NotFound
@@ -41,7 +41,7 @@ async def test_node_plan_lists_other_owners_and_unresponsive_daemons(
         await store.put(KEYS.group_spec(spec.name), encode(spec))
     await store.put(KEYS.node_status("b"), encode(NodeStatus(node="b")))
     await store.put(KEYS.node_lease("a"), encode(NodeLease(node="a", boot_id="", incarnation="")))
-    plan = await make_plan(store, KEYS, "node/b")
+    plan = await make_plan(store, KEYS, await read_for_plans(store, KEYS), "node/b")
     assert [(g.name, g.node) for g in plan.groups] == [("w", "c"), ("x", "a"), ("y", "b")]
     assert (plan.executors, plan.unresponsive) == (("b", "a", "c"), ("b", "c"))
     show_plan(plan, "drain")
@@ -52,7 +52,7 @@ async def test_node_plan_lists_other_owners_and_unresponsive_daemons(
         assert f"warning: the daemon on node/{node} is not responding" in err
     assert "node/a is not responding" not in err and "its part is skipped" in err
 
-    group_plan = await make_plan(store, KEYS, "group/y")
+    group_plan = await make_plan(store, KEYS, await read_for_plans(store, KEYS), "group/y")
     assert (group_plan.executors, group_plan.unresponsive) == (("b",), ("b",))
     show_plan(group_plan, "drain")
     err = capsys.readouterr().err
