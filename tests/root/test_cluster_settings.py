@@ -21,6 +21,7 @@ CONTROL, WORKER = "gpu-1", "gpu-2"
 INIT, JOIN, _ = re.sub(" --install-sglang| *#.*", "", read_blocks("../README.md")[2]).splitlines()
 TOUR, CERTIFICATE, VALKEY, HUB_TOKEN = read_blocks("operate/settings.md")
 UPGRADE = read_blocks("operate/runbooks/upgrade.md")[0].splitlines()[1]
+LEAVE = f"sudo infctl cluster leave --confirm {CONTROL}"
 SECRET = "hf_not_a_real_token"
 
 
@@ -134,8 +135,19 @@ def test_an_upgrade_goes_back_if_a_service_fails(site):
     assert new != old and site.run(CONTROL, "readlink /usr/local/bin/infctl") == f"{new}/bin/infctl"
 
 
+def test_the_only_control_host_leaves_by_force_and_its_backup_restores(site):
+    assert f"still has node/{WORKER}" in site.as_amy(CONTROL, LEAVE, code=6)
+    site.stream(CONTROL, trust_only(site.company))
+    new_key = site.as_amy(CONTROL, "infctl auth key new last --in-cluster 2>/dev/null")  # in no earlier snapshot
+    assert "model llama-3.1-8b will not answer" in site.as_amy(CONTROL, f"{LEAVE} --force")
+    site.as_amy(CONTROL, "sudo infctl cluster restore /var/lib/infctl/snapshots.old-* --confirm default")
+    site.key = new_key
+    until(lambda: WORKER in site.run(CONTROL, "infctl get groups | grep Ready || true"), "the worker is back")
+    site.stream(CONTROL, trust_only(site.company))
+
+
 def test_a_new_cluster_on_the_same_host_logs_her_in_again(site):
-    site.as_amy(CONTROL, f"sudo infctl cluster leave --confirm {CONTROL}")
+    site.as_amy(CONTROL, f"sudo infctl delete node/{WORKER} --force --confirm {WORKER}; {LEAVE}")
     assert not site.run(CONTROL, "ls /etc/infctl")
     site.as_amy(CONTROL, INIT.replace("sudo", "sudo -E") + "; infctl cluster status; sudo infctl cluster status")
     assert not site.run(CONTROL, "find /home/amy/.config ! -user amy")

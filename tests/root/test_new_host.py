@@ -85,4 +85,5 @@ def test_everything_finds_the_new_host_by_the_gateways_name(site):
     assert sorted(member["state"] for member in members) == ["leader", "up"]
     until(lambda: site.complete(OLD, site.key).is_success, "its gateway serves")
     site.run(NEW, f"infctl cluster snapshot; infctl cluster leave --force --confirm {NEW}")
-    assert not site.run(NEW, "find /etc/infctl /var/lib/infctl -name ca.key")
+    assert "/snapshots.old-" in site.run(NEW, "find /etc/infctl /var/lib/infctl -name ca.key")
+    assert not site.run(NEW, "ls /etc/infctl")

@@ -13,6 +13,7 @@ from infctl.cli import io
 from infctl.cli.commands import cluster_config, cluster_token
 from infctl.cli.commands.cluster_backup import RESTORE, SNAPSHOT, restore, snapshot
 from infctl.cli.commands.cluster_config import parse_setting
+from infctl.cli.confirmation import warn_downtime
 from infctl.cli.host_changes import Address, Force, Name, change_host, check_address, confirm_on_host
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, TableFormat, check_output
 from infctl.cli.output.records import print_document
@@ -23,6 +24,8 @@ from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.cluster_status import read_status
 from infctl.client.hosts import setup, sglang
 from infctl.client.hosts.agent import Agent
+from infctl.client.hosts.leave import leave as leave_cluster
+from infctl.client.hosts.leave import plan_leave
 from infctl.client.hosts.settings_edit import CLUSTER_KEYS
 from infctl.client.hosts.state import (
     CLIENT_PORT,
@@ -80,7 +83,9 @@ Examples:
 LEAVE = """Clean up a host that was removed.
 
 Run `infctl delete node/NAME` first. This stops the host's engines and services, and deletes its keys, configuration and
-etcd data. Snapshots and models stay. On the last control host, it ends the cluster.
+etcd data. Models stay, and so does the folder of snapshots, with the CA's key that a restore needs.
+
+On the last control host, it takes a snapshot and ends the cluster. That is refused while the cluster has other hosts.
 
 \b
 Examples:
@@ -228,17 +233,17 @@ def leave(
     confirm: Confirm = "",
     force: Annotated[
         bool,
-        typer.Option(
-            "--force", help="Leave even if the host has not been deleted from the cluster, or the cluster is gone."
-        ),
+        typer.Option("--force", help="Leave even if the cluster still needs this host, or cannot be reached."),
     ] = False,
+    dry_run: DryRun = False,
 ) -> None:
     state = require_state()
-    if not force:
-        run_async(setup.check_removed(state))
-    consequence = "" if state.other_controls else " This ends the cluster, and deletes its CA."
+    warn_downtime(run_async(plan_leave(state, force=force)))
+    consequence = "" if state.other_controls else " This ends the cluster."
+    if dry_run:
+        return io.out(f"would stop the engines of {state.name} and delete its data.{consequence}")
     confirm_on_host(f"Stop this host's engines and delete its data?{consequence}", state.name, confirm)
-    change_host(lambda: setup.leave(state))
+    change_host(lambda: leave_cluster(state, print_progress, force=force))
     io.out(f"{state.name} has left the cluster")
 
 

@@ -1,21 +1,16 @@
-"""`infctl cluster init`, `join` and `leave`.
+"""`infctl cluster init` and `join`.
 
-Invariants: nothing changes before the checks have passed; the state file is written first and removed last, and every
+Invariants: nothing changes before the checks have passed; the state file is written first, and every
 step can be repeated; no file or unit that was there before is taken over.
 """
 
-import contextlib
 import secrets
-import shutil
-import signal
 import socket
-import time
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -27,7 +22,6 @@ from infctl.client.hosts import (
     etcd_member,
     preflight,
     services,
-    settings_files,
     snapshots,
     sudo_user,
     units,
@@ -37,19 +31,13 @@ from infctl.client.hosts.etcd_member import retry
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.settings_edit import CLUSTER_KEYS
 from infctl.client.hosts.settings_rollout import change_settings
-from infctl.client.hosts.state import FOLDER, STATE_FILE, ClusterInfo, HostState, digest_of, read_state, require_state
+from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, digest_of, read_state, require_state
 from infctl.client.hosts.tokens import Token, create_token
-from infctl.client.hosts.upgrade import OLD_UNITS
-from infctl.client.local.containers import remove_containers
-from infctl.client.local.processes import read_engine_processes, send, wait_gone
 from infctl.client.ops import auth_certs
 from infctl.client.ops.cluster_keys import store_key
-from infctl.config.context import config_home, remove_context
-from infctl.config.daemons.load import load_config
-from infctl.config.daemons.node import NodeConfig
-from infctl.config.node_defaults import NodeDefaults
+from infctl.config.context import config_home
 from infctl.config.security.api_keys_edit import PREFIX
-from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, PermissionDenied, UsageError
+from infctl.domain.errors import Conflict, UsageError
 from infctl.store.records.access import CONTROL, HOST_KINDS, HostReport
 
 FIRST_KEY = FOLDER / "api.key"
@@ -209,46 +197,3 @@ async def join(options: HostOptions, token: Token) -> None:
         units.write_endpoints(state)
         await units.restart_daemons(state)
     await finish(state, options)
-
-
-async def check_removed(state: HostState) -> None:
-    """Raise InfctlError unless the cluster can do without this host, or it is the last control host."""
-    if state.other_controls and state.unfinished != "leave" and (FOLDER / "ca.pem").exists():
-        try:
-            await api.call(state.other_controls, (FOLDER / "ca.pem").read_text(), "sync", api.build_request(state))
-        except PermissionDenied:
-            return
-        except NodeUnreachable as error:
-            raise NodeUnreachable(error.message, hint="add --force if the cluster is gone") from None
-        raise Conflict("this host is still in the cluster", hint=f"run infctl delete node/{state.name} first")
-
-
-async def leave(state: HostState) -> None:
-    """Stop and remove what `init` or `join` has set up. Snapshots are set aside; models and caches stay."""
-    state.unfinished = "leave"
-    state.save()
-    for unit in (units.AGENT, *units.list_daemons(state), *([etcd_member.UNIT] if state.is_control else [])):
-        if (path := units.path_of(unit)).exists():
-            await units.run("systemctl", "disable", "--now", unit)
-            path.unlink()
-    await units.run("systemctl", "daemon-reload")
-    node_state = Path(NodeDefaults.state_dir)
-    with contextlib.suppress(ConfigError):
-        node_state = Path(load_config(NodeConfig, FOLDER / "node.yaml").state_dir)
-    engines = read_engine_processes(node_state)
-    for engine in engines:
-        send(engine, signal.SIGKILL)
-    await wait_gone(engines, 30.0)
-    await remove_containers(node_state)
-    folders = [Path(NodeDefaults.state_dir), Path(NodeDefaults.run_dir), settings_files.FILES]
-    if state.is_control:
-        data = etcd_member.DATA
-        folders += [Path("/var/lib/infctl/gateway"), etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
-        shutil.rmtree(snapshots.SECRETS, ignore_errors=True)
-        with contextlib.suppress(OSError):  # or the next cluster would count and prune them as its own
-            snapshots.SNAPSHOTS.rename(f"{snapshots.SNAPSHOTS}.old-{time.time_ns()}")
-        remove_context(state.cluster.name, Path(state.contexts_file))
-    for folder in folders:
-        shutil.rmtree(folder, ignore_errors=True)
-    for path in (*preflight.list_files(state), *FOLDER.glob("*.cluster.yaml"), OLD_UNITS, FOLDER / STATE_FILE):
-        path.unlink(missing_ok=True)
