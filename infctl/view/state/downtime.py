@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping, Set
 
 from infctl.domain.model import EndpointState
 from infctl.domain.operations.disruption import count_complete_workers
-from infctl.store.records.cluster import GroupSpec, KvStore, PoolSpec
+from infctl.store.records.cluster import GroupSpec, PoolSpec
+from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import template_hash
 from infctl.view.state.snapshot import Snapshot
 
