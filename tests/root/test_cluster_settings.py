@@ -141,7 +141,7 @@ def test_the_only_control_host_leaves_by_force_and_its_backup_restores(site):
     new_key = site.as_amy(CONTROL, "infctl auth key new last --in-cluster 2>/dev/null")  # in no earlier snapshot
     assert "model llama-3.1-8b will not answer" in site.as_amy(CONTROL, f"{LEAVE} --force")
     site.as_amy(CONTROL, "sudo infctl cluster restore /var/lib/infctl/snapshots.old-* --confirm default")
-    site.key = new_key
+    site.key = new_key.strip()
     until(lambda: WORKER in site.run(CONTROL, "infctl get groups | grep Ready || true"), "the worker is back")
     site.stream(CONTROL, trust_only(site.company))
 
