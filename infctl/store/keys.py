@@ -370,6 +370,11 @@ class Keys:
     def etcd_upgrade(self) -> str:
         return f"{self.access}etcd-upgrade"
 
+    @property
+    def revocations(self) -> str:
+        """Only admins may read it. It is not below `access`, which a restore replaces."""
+        return f"{self.root}revoked/"
+
     def parts(self, key: str) -> tuple[str, ...]:
         """Split a key below the root; return () for a key of another cluster."""
         return tuple(key[len(self.root) :].split("/")) if key.startswith(self.root) else ()

@@ -201,6 +201,8 @@ def test_a_snapshot_from_before_a_rollout_is_restored(site):
         assert all(generation > before[launch] for launch, generation in read_launches(site).items())
         assert "etcd has lost history" in site.run("gpu-1", "! infctl doctor")
         assert site.complete("gpu-2", old_key).status_code == 401
+        set_aside = "cd /var/lib/etcd/infctl.old-*; ls"
+        until(lambda: site.run("gpu-2", set_aside) == "snapshot.db", "the old data has lost its prompts")
         site.run("gpu-1", roll_out.replace("infctl rollout", "infctl controller resume\ninfctl rollout"))
         assert read_launches(site).keys() == before.keys()
 

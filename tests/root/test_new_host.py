@@ -18,6 +18,12 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 HOSTS = (OLD, WORKER, NEW) = ("gpu-1", "gpu-2", "gpu-9")
 BACK_UP, RESTORE, RESUME = (f"BACKUP=/root\n{block}" for block in read_section("Restore a backup on a new host"))
 NEW_TOKEN, POINT_WORKER, POINT_LOGIN = read_section("Point workers, tokens and logins at a new control host")
+REVOKE = "infctl auth key revoke $(infctl auth key ls | awk '$2 == \"{}\" {{print $1}}')"
+
+
+def count_revocations(site, host, folder):
+    path = site.path(host, f"{folder}/revocations")
+    return len(path.read_text().splitlines()) if path.exists() else 0
 
 
 @pytest.fixture
@@ -36,9 +42,16 @@ def site(tmp_path):
         site.run(WORKER, f"infctl login {token}")
         site.run(OLD, POOL.partition("INFCTL_API_KEY")[0])
         site.launches = read_launches(site)
+        site.revoked_keys = [site.run(OLD, f"infctl auth key new {name} --in-cluster") for name in ("early", "late")]
+        site.run(NEW, "infctl login " + site.run(OLD, "infctl cluster token new admin --name bob"))
+        site.run(NEW, "rm -r .config/infctl")
         site.run(OLD, BACK_UP)
         assert not site.run(OLD, "find snapshots -perm /077")
-        shutil.copytree(site.path(OLD, "root/snapshots"), site.path(NEW, "root/snapshots"))
+        site.run(OLD, REVOKE.format("early"))
+        until(lambda: count_revocations(site, OLD, "var/lib/infctl/snapshots/infctl") == 3, "with two used tokens")
+        shutil.copytree(site.path(OLD, "var/lib/infctl/snapshots"), site.path(NEW, "root/snapshots"))
+        site.run(OLD, REVOKE.format("late") + "; infctl delete user/bob --confirm bob")
+        until(lambda: count_revocations(site, WORKER, "etc/infctl") == 5, "only the worker knows of these")
         yield site
         (tmp_path / "journals.log").write_text(site.journals(5000))
 
@@ -46,6 +59,9 @@ def site(tmp_path):
 def check_serves_again(site):
     until(lambda: read_launches(site, on=NEW).keys() & site.launches.keys(), "the worker's engine has kept running")
     until(lambda: site.complete(NEW, site.key).is_success, "the old key works")
+    for key in site.revoked_keys:
+        until(lambda key=key: site.complete(NEW, key).status_code == 401, "the revoked key is refused")
+    until(lambda: "bob" not in str(site.get("cluster status", on=NEW)), "the deleted person is gone")
     status = site.get("cluster status", on=WORKER)  # as amy
     assert {host["name"]: host["state"] for host in status["hosts"]} == {WORKER: "up", NEW: "up"}
     assert [member["name"] for member in status["members"]] == [NEW]
@@ -56,7 +72,9 @@ def test_a_worker_and_a_login_are_pointed_at_the_new_host(site):
     assert "still runs" in site.run(NEW, RESTORE, code=6)
     assert not site.path(NEW, "etc/infctl").exists()
     site.cut_power(OLD)
-    site.run(NEW, RESTORE)
+    assert "Lost: all journals" in site.run(NEW, f"exec 2>&1\n{RESTORE}")
+    assert site.complete(NEW, site.revoked_keys[0]).status_code == 401
+    assert "bob" in str(site.get("cluster status", on=NEW))
     assert not site.run(NEW, "find /etc/infctl -type f -perm /077 ! -name '*.pem'")
     site.machines[WORKER].write("/root/worker.token", site.run(NEW, NEW_TOKEN), 0o600)
     site.run(WORKER, f"CONTROL={site.network[NEW].address}\n{POINT_WORKER}{POINT_LOGIN}")

@@ -16,8 +16,8 @@ from infctl.domain.errors import NotFound, UsageError
 
 SNAPSHOT = """Take a snapshot of etcd on this control host.
 
-It prints the file's path. Unlike a scheduled snapshot, this one is never deleted. A copy of its folder is a whole
-backup: it also holds the CA's key and the tokens, so keep it secret.
+It prints the file's path. Unlike a scheduled snapshot, this one is never deleted. It holds no prompts or answers. A
+copy of its folder is a whole backup: it also holds the CA's key and the tokens, so keep it secret.
 
 \b
 Examples:
@@ -27,7 +27,8 @@ RESTORE = """Restore etcd, or recover from a lost quorum.
 
 Run it on one control host, which becomes the only etcd member; the others join it by themselves. Without FILE it uses
 this host's own data. Engines keep running, and hosts, users, tokens and API keys stay as they are now. After a restore
-from FILE the controller is paused, and `infctl doctor` shows where the snapshot differs from what runs.
+from FILE the controller is paused, and `infctl doctor` shows where the snapshot differs from what runs. Journals,
+stored responses and tool results in etcd are then lost, because no snapshot has them.
 
 If no control host is left, run it on a new host with any name and address. FILE is then a copy of the folder
 /var/lib/infctl/snapshots, or a snapshot in that copy. The new host takes the place of all control hosts. Of a folder,
@@ -41,7 +42,7 @@ Examples:
 
 
 def snapshot() -> None:
-    io.out(str(change_host(lambda: snapshots.take(require_state(control=True), "manual"))))
+    io.out(str(change_host(lambda: snapshots.take(require_state(control=True), snapshots.MANUAL))))
 
 
 def restore(
@@ -62,13 +63,17 @@ def restore(
         if path is None:
             raise NotFound("this host has no cluster's data", hint=f"name a copy of {snapshots.SNAPSHOTS}")
         backup = new_host.read_backup(path)
-        question = f"Restore {path}, and replace all control hosts with this one?"
-        confirm_on_host(question, backup.cluster.name, confirm)
+        _confirm(new_host.describe_restore(backup), backup.cluster.name, confirm)
         change_host(lambda: new_host.restore(options, backup))
     else:
         state = require_state(control=True)
         new_host.check_same_host(options, state)
-        source = path or "this host's own"
-        confirm_on_host(f"Replace the data of all etcd members with {source}?", state.cluster.name, confirm)
+        _confirm(snapshots.describe_restore(state, path), state.cluster.name, confirm)
         change_host(lambda: snapshots.restore(require_state(), path, print_progress, force=force))
     io.out("next: infctl doctor" + (", then infctl controller resume" if file else ""))
+
+
+def _confirm(consequences: list[str], cluster: str, confirm: str) -> None:
+    for line in consequences:
+        io.err(line)
+    confirm_on_host(f"Restore the cluster {cluster}?", cluster, confirm)

@@ -1,4 +1,4 @@
-"""`infctl cluster agent`: keeps a host's certificates, etcd endpoints, settings and API keys current.
+"""`infctl cluster agent`: keeps a host's certificates, etcd endpoints, settings, revocations and API keys current.
 
 On a control host it also serves joins, completes removals, takes snapshots and follows a restore. Invariants: requests
 never depend on it; a job that fails is logged once, tried again, and holds up no other.
@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from infctl import __version__
 from infctl.adapters.sdnotify import Notifier
-from infctl.client.hosts import api, certificates, etcd_member, settings_files, snapshots, units
+from infctl.client.hosts import api, certificates, etcd_member, revocations, settings_files, snapshots, units
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.server import JoinServer
-from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, lock_host, require_state
+from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, Reply, lock_host, require_state
 from infctl.client.ops.identities import list_controls, list_identities
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import InfctlError, NodeUnreachable, StoreUnavailable
@@ -28,6 +28,7 @@ from infctl.store.records.settings import Settings
 CONTROL_SECONDS = 2.0  # until a revoked key is refused
 WORKER_SECONDS = 5.0  # well below a gateway's grace for a lost lease, which a restore must not outlast
 SNAPSHOT_RETRY_SECONDS = 15.0  # a new member has a quorum by then
+CLEANUP_SECONDS = 30.0  # well within the shortest retention of request data, which is two minutes
 BOOT_WAIT_SECONDS = 15.0  # enough for the network and an election; then the daemons start with the settings they have
 SETTINGS_RETRY_SECONDS = 300.0  # each try may restart a daemon twice
 LEARNER_SECONDS = etcd_member.STEP_SECONDS + 30.0  # its join has given up or was killed
@@ -63,6 +64,8 @@ class Agent:
             self._repeat("restore", self._follow_restore, CONTROL_SECONDS),
             self._repeat("sync", self._sync_control, CONTROL_SECONDS),
             self._repeat("snapshot", self._take_snapshot, SNAPSHOT_RETRY_SECONDS),
+            self._repeat("revocations", self._enforce_revocations, CONTROL_SECONDS),
+            self._repeat("cleanup", _remove_request_data, CLEANUP_SECONDS),
         )
 
     async def _let_daemons_start(self) -> None:
@@ -91,7 +94,7 @@ class Agent:
             version=__version__,
             certificates=certificates.read_expiries(state.kind),
             snapshot_at=snapshots.last_taken_at() if state.is_control else 0.0,
-            snapshot_problem=self._problems.get("snapshot", ""),
+            snapshot_problem=self._problems.get("snapshot") or self._problems.get("cleanup", ""),
             snapshot_seconds=state.cluster.snapshot_seconds,
             settings=values,
             settings_id=self._settings_id,
@@ -101,12 +104,23 @@ class Agent:
 
     async def _sync_worker(self, state: HostState) -> None:
         requests = certificates.make_signing_requests(state.kind) if _is_renewal_due(state) else {}
-        request = api.build_request(state, signing_requests=requests, report=self._build_report(state))
-        reply = await api.call(api.list_servers(state.cluster), (FOLDER / "ca.pem").read_text(), "sync", request)
+        ca = (FOLDER / "ca.pem").read_text()
+
+        def sync(**fields: object) -> Awaitable[Reply]:
+            return api.call(api.list_servers(state.cluster), ca, "sync", api.build_request(state, **fields))
+
+        report = self._build_report(state)
+        reply = await sync(signing_requests=requests, report=report, revocations_digest=revocations.read_digest())
         if reply.files:
             await self._save_certificates(state, reply.files)
         await self._adopt(state, reply.cluster)
         await self._take_settings(state, reply.settings)
+        if reply.revocations is not None:
+            await revocations.exchange(reply.revocations, lambda entries: sync(revocations=entries))
+
+    async def _enforce_revocations(self, state: HostState) -> None:
+        if not state.must_rejoin:
+            await revocations.enforce(self._get_registry(), snapshots.SECRETS)
 
     async def _sync_settings(self, state: HostState) -> None:
         settings, is_new = await self._get_registry().read_settings(state.identity)
@@ -249,10 +263,18 @@ class Agent:
             snapshots.prune()
 
 
+async def _remove_request_data(state: HostState) -> None:
+    if not state.must_rejoin and snapshots.list_request_data():
+        async with lock_host():
+            if require_state() == state:
+                await snapshots.remove_request_data(state)
+
+
 def save_access(registry: Registry, records: dict[str, str]) -> None:
     """The gateway reads its keys from a file, so it has them also if it starts during an outage."""
     if registry.keys.ca_digest not in records:  # copying its lack of keys would lock every client out
         raise StoreUnavailable("etcd has been emptied; the API keys stay", hint="run infctl cluster restore FILE")
+    records = revocations.drop_revoked(registry.keys, records)  # etcd may just have gone back
     entries = [json.loads(value) for key, value in records.items() if key.startswith(registry.keys.api_keys)]
     _write_if_changed(FOLDER / "keys.yaml", units.KEYS_HEADER + json.dumps({"keys": entries}, indent=1))
     _write_if_changed(snapshots.ACCESS_FILE, json.dumps(records))

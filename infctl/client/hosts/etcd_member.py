@@ -1,7 +1,7 @@
 """Runs this host's etcd member, takes it into the cluster, and upgrades it.
 
 Invariants: a new member is a learner until it has caught up, so that it never costs the quorum; data is set aside, and
-never deleted.
+stays as a snapshot.
 """
 
 import asyncio

@@ -64,6 +64,16 @@ def read_backup(snapshot: Path) -> Backup:
     return Backup(snapshot, old.cluster, files)
 
 
+def describe_restore(backup: Backup) -> list[str]:
+    """Return what `restore` would destroy."""
+    return [
+        f"This host restores {backup.snapshot}, and becomes the only control host.",
+        f"Removed from the cluster: the control hosts ({', '.join(backup.cluster.controls)}), and any worker with this "
+        "host's name or address.",
+        *snapshots.list_losses(keeps_access=False),
+    ]
+
+
 async def restore(options: HostOptions, backup: Backup) -> None:
     """Raises InfctlError or OSError."""
     if not is_new():

@@ -18,6 +18,7 @@ from infctl.client.hosts.state import (
     FOLDER,
     JOIN_PORT,
     PEER_PORT,
+    REVOCATIONS_FILE,
     HostState,
     Reply,
     read_state,
@@ -51,6 +52,7 @@ def find_address(controls: Sequence[str]) -> str:
 
 def list_files(state: HostState) -> list[Path]:
     names = [f"{name}.{suffix}" for name in list_certificates(state.kind) for suffix in ("pem", "key")]
+    names.append(REVOCATIONS_FILE)
     names += ["ca.pem", "tokens", "node.yaml", *(_CONTROL_FILES if state.is_control else ())]
     return [FOLDER / name for name in names]
 

@@ -2,6 +2,7 @@
 
 import hmac
 import re
+import secrets
 import time
 from collections.abc import Mapping
 
@@ -16,10 +17,11 @@ from infctl.client.hosts.tokens import DEFAULT_TTL, token_key
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.auth_init import grant_access
 from infctl.client.ops.identities import list_identities
+from infctl.client.ops.revocation import put_revocation
 from infctl.config.host_address import in_url
 from infctl.domain.errors import Conflict, PermissionDenied, StoreError
 from infctl.domain.ids import check_name
-from infctl.ports.store import Compare, Delete, Put
+from infctl.ports.store import Compare, Delete, Op, Put
 from infctl.store.codec import decode, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.records.access import CONTROL, HOST_KINDS, Identity, TokenRecord
@@ -78,9 +80,11 @@ class Registry:
         """Store it and create its etcd users. A token that was made for its name is used up. Raises Conflict."""
         key = self.keys.identities + identity.subject
         stored_token = await self.store.get(token_key(self.keys, token))
-        used = [Delete(stored_token.key)] if stored_token and decode(TokenRecord, stored_token.value).name else []
+        writes: list[Op] = [Put(key, encode(replace(identity, incarnation=secrets.token_hex(8))))]
+        if stored_token and decode(TokenRecord, stored_token.value).name:
+            writes += [Delete(stored_token.key), put_revocation(self.keys, stored_token.key, stored_token.value)]
         event = operator_event("cluster.joined", identity.subject, "", message=f"as {identity.kind}")
-        await audited_write(self.store, self.keys, [Compare.absent(key)], [Put(key, encode(identity)), *used], event)
+        await audited_write(self.store, self.keys, [Compare.absent(key)], writes, event)
         kv = await self.store.get(key)
         if kv is None or not _is_same(decode(Identity, kv.value), identity):
             raise Conflict(f"another machine has just become {identity.subject}", hint="choose another --name")

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from infctl import __version__
-from infctl.client.hosts import certificates
+from infctl.client.hosts import certificates, revocations
 from infctl.client.hosts.api import REFUSALS
 from infctl.client.hosts.preflight import is_open
 from infctl.client.hosts.registry import Registry
@@ -79,7 +79,8 @@ class JoinServer:
             identity = await registry.check_in(request)
             files = certificates.sign(identity, state.cluster, request.signing_requests)
             settings = (await registry.read_settings(identity))[0] if identity.kind in HOST_KINDS else None
-            return Reply(cluster=state.cluster, files=files, settings=settings)
+            entries = await revocations.answer(registry, request) if identity.kind in HOST_KINDS else None
+            return Reply(cluster=state.cluster, files=files, settings=settings, revocations=entries)
         identity = await registry.check_newcomer(request)
         if identity.kind in HOST_KINDS and identity.address != http.remote:
             hint = "hosts must reach each other without NAT; choose another --address"

@@ -18,6 +18,7 @@ from infctl.store.records.settings import Settings
 
 FOLDER = Path("/etc/infctl")
 STATE_FILE = "cluster.json"
+REVOCATIONS_FILE = "revocations"
 ETCD_PORT = 2379
 ETCD_PEER_PORT = 2380
 JOIN_PORT = 8071
@@ -91,6 +92,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     token: str = ""
     signing_requests: dict[str, str] = {}
     report: HostReport | None = None
+    revocations_digest: str = ""  # of a worker's list
+    revocations: list[str] = []  # those that the control hosts lack
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,6 +103,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, str] = {}
     version: str = ""
     etcd_version: str = ""
+    revocations: list[str] | None = None  # for a worker that has another list
     settings: Settings | None = None
 
 

@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 from infctl.client.ops.audited_write import audited_write, operator_event
+from infctl.client.ops.revocation import put_revocation
 from infctl.config.security.api_keys import read_keys
 from infctl.domain.api_key import ID_LENGTH
 from infctl.domain.errors import NotFound
@@ -27,6 +28,7 @@ async def list_entries(store: Store, prefix: str) -> list[dict[str, Any]]:
 async def revoke(store: Store, keys: Keys, kind: str, entry_id: str) -> None:
     """`kind` is "key" or "token". Raises NotFound."""
     key = (keys.api_keys if kind == "key" else keys.join_tokens) + entry_id
-    if await store.get(key) is None:
+    if (kv := await store.get(key)) is None:
         raise NotFound(f"no {kind} has this id", hint="ls shows the ids")  # it may be the secret itself
-    await audited_write(store, keys, [], [Delete(key)], operator_event(f"{kind}.revoked", f"{kind}/{entry_id}", ""))
+    event = operator_event(f"{kind}.revoked", f"{kind}/{entry_id}", "")
+    await audited_write(store, keys, [], [Delete(key), put_revocation(keys, key, kv.value)], event)

@@ -6,6 +6,7 @@ import time
 from msgspec.structs import replace
 
 from infctl.client.ops.audited_write import audited_write, operator_event
+from infctl.client.ops.revocation import put_revocation
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, DeadlineExceeded, NotFound, StoreDenied
 from infctl.ports.store import Compare, Delete, Put, Store
@@ -84,9 +85,12 @@ async def remove(store: Store, keys: Keys, subject: str, *, reason: str) -> None
     while kv := await store.get(key, timeout=_REMOVAL_SECONDS):
         stored = decode_stored(Identity, kv.value)
         if not stored.record.is_removed:
-            put = Put(key, stored.encode(replace(stored.record, is_removed=True)))
+            writes = [
+                Put(key, stored.encode(replace(stored.record, is_removed=True))),
+                put_revocation(keys, key, kv.value),
+            ]
             event = operator_event("access.revoked", subject, reason)
-            await audited_write(store, keys, [Compare.unchanged(key, kv.mod_revision)], [put], event)
+            await audited_write(store, keys, [Compare.unchanged(key, kv.mod_revision)], writes, event)
         if time.monotonic() > deadline:
             hint = "see infctl cluster status, then repeat this; etcd keeps a member that its quorum needs"
             raise DeadlineExceeded(f"the control hosts have not removed {subject} yet", hint=hint)

@@ -41,7 +41,8 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 class Identity(Record, frozen=True, kw_only=True):
     """`identities/node/<name>` or `identities/user/<name>`. A host has a `report` once its join is complete.
 
-    Control hosts delete one that `is_removed`, after its etcd users and its membership.
+    Control hosts delete one that `is_removed`, after its etcd users and its membership. `incarnation` is new with
+    each join, also if the name and the secret are the same.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Identity(Record, frozen=True, kw_only=True):
     address: str = ""
     report: HostReport | None = None
     is_removed: bool = False
+    incarnation: str = ""
 
     @property
     def subject(self) -> str:

@@ -196,4 +196,4 @@ def check_certificates(probes: Sequence[CertificateExpiry], now: datetime) -> It
 def check_snapshots(identities: Sequence[Identity]) -> Iterator[Check]:
     for host in identities:
         if host.report and host.report.snapshot_problem:
-            yield Check("snapshots", "warn", f"{host.subject} cannot take one: {host.report.snapshot_problem}")
+            yield Check("snapshots", "warn", f"{host.subject}: {host.report.snapshot_problem}")

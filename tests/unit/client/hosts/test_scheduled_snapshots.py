@@ -25,6 +25,7 @@ class Host:
         self.clock_error = 0  # in hours
         self.disk_clock_error = 0
         self.registry = AsyncMock()
+        self.registry.store.download = self.download
         self.restart_agent()
 
     def restart_agent(self):
@@ -39,10 +40,12 @@ class Host:
     def gmtime(self):
         return time.gmtime(self.time())
 
-    async def save(self, *arguments):
-        content = str(self.hour).encode()
-        arguments[-1].write_bytes(content + hashlib.sha256(content).digest())
-        os.utime(arguments[-1], (0, self.time() + self.disk_clock_error * HOUR))
+    async def download(self, file, timeout):
+        file.write(hashlib.sha256().digest())
+
+    async def save(self, source, path, *_):
+        path.write_text(str(self.hour))
+        os.utime(path, (0, self.time() + self.disk_clock_error * HOUR))
 
     async def run_until(self, hour):
         while self.hour <= hour:
@@ -50,7 +53,7 @@ class Host:
             self.hour += 1
 
     def kept_hours(self):
-        return sorted(int(path.read_bytes()[:-32]) for path in snapshots.SNAPSHOTS.glob("*.db"))
+        return sorted(int(path.read_text()) for path in snapshots.SNAPSHOTS.glob("*.db"))
 
 
 @pytest.fixture
@@ -63,7 +66,7 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(snapshots, "FOLDER", tmp_path / "etc")
     monkeypatch.setattr(snapshots, "SECRETS", tmp_path / "infctl")
     monkeypatch.setattr(snapshots, "Registry", lambda *_: host.registry)
-    monkeypatch.setattr(snapshots, "_run_tool", host.save)
+    monkeypatch.setattr(snapshots, "_write_copy", host.save)
     monkeypatch.setattr(snapshots, "time", host)
     monkeypatch.setattr(agent, "time", host)
     return host
@@ -99,7 +102,7 @@ async def test_unnumbered_snapshots_go_first_and_other_files_stay(host, tmp_path
     unnumbered = [tmp_path / f"scheduled-2099010{day}T000000Z.db" for day in range(1, 6)]
     others = [tmp_path / "manual-20200101T000000Z.db", tmp_path / "scheduled-20200101T000000Z-keep.db"]
     for path in unnumbered + others:
-        await host.save(path)
+        await host.save(None, path)
     await host.run_until(24)
     assert [path for path in unnumbered + others if not path.exists()] == unnumbered[:2]
     assert host.kept_hours()[-2:] == [12, 24]
