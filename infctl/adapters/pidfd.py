@@ -9,6 +9,7 @@ import signal
 # system call numbers, the same on all architectures
 _SYS_OPEN = 434
 _SYS_SEND_SIGNAL = 424
+_SYS_GETFD = 438
 
 
 def pidfd_open(pid: int, flags: int = 0) -> int:
@@ -24,6 +25,11 @@ def pidfd_send_signal(fd: int, number: int) -> None:
         signal.pidfd_send_signal(fd, number)
     else:
         _call(_SYS_SEND_SIGNAL, fd, number, None, 0)
+
+
+def pidfd_getfd(fd: int, number: int) -> int:
+    """Copy one of the process's descriptors. Needs Linux 5.6 and the right to trace it. Raises OSError."""
+    return _call(_SYS_GETFD, fd, number, 0)
 
 
 def _call(number: int, *arguments: int | None) -> int:

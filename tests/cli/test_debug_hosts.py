@@ -77,6 +77,12 @@ def etc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
+@pytest.fixture
+def tokens(etc: Path, tmp_path: Path) -> Path:
+    """The token file of a manual setup, which has no cluster.json beside it."""
+    return (etc / "tokens").copy_into(tmp_path, preserve_metadata=True)
+
+
 def check_host(files: dict[str, str], node: str) -> None:
     everything = json.dumps(files)
     assert "hush" not in everything and JOIN_TOKEN[20:] not in everything
@@ -90,9 +96,9 @@ def check_host(files: dict[str, str], node: str) -> None:
     assert "apply request took too long" in texts["etcd.log"]
 
 
-async def test_operator_gets_every_host_that_answers(etc: Path, endpoint: str, tmp_path: Path) -> None:
+async def test_operator_gets_every_host_that_answers(etc: Path, tokens: Path, endpoint: str, tmp_path: Path) -> None:
     keys = Keys("with-hosts")
-    async with serving(tmp_path, token_file=etc / "tokens") as daemon, store_on(endpoint) as store:
+    async with serving(tmp_path, token_file=tokens) as daemon, store_on(endpoint) as store:
         await store.put(
             keys.node_lease("n1"), encode(NodeLease(node="n1", boot_id="b", incarnation="i", address=daemon.url))
         )
@@ -115,8 +121,8 @@ async def test_this_host_is_read_without_etcd(etc: Path) -> None:
     assert any("other hosts: run sudo infctl debug bundle there" in line for line in files["about.json"]["missing"])
 
 
-async def test_only_an_operators_token_reads_them(etc: Path, tmp_path: Path) -> None:
-    async with serving(tmp_path, token_file=etc / "tokens") as daemon:
+async def test_only_an_operators_token_reads_them(tokens: Path, tmp_path: Path) -> None:
+    async with serving(tmp_path, token_file=tokens) as daemon:
         statuses = [(await ask(f"{daemon.url}/v1/host-bundle", token))[0] for token in ("", VIEWER, OPERATOR)]
         assert statuses == [401, 403, 200]
     async with serving(tmp_path) as daemon:

@@ -4,6 +4,8 @@ import contextlib
 import hashlib
 import re
 import shutil
+import ssl
+import subprocess
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -20,6 +22,7 @@ from tests.support.needs import need
 from tests.support.network import netns
 from tests.support.network.hosts import hosts
 from tests.support.processes.real_systemd import PROJECT, why_not
+from tests.support.store.etcd import BINARIES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -80,6 +83,17 @@ def wait_until_whole(site):
 def read_launches(site, on="gpu-1"):
     endpoints = [item["status"] for item in site.get("get endpoints", on).get("items", [])]
     return {endpoint["launch"]: endpoint["generation"] for endpoint in endpoints}
+
+
+def ask(site, host, port, path, *, token="", certificate=None):
+    """Call a read API with a token of the cluster, or with the certificate and key that have this stem."""
+    tls = ssl.create_default_context(cafile=site.path(host, "etc/infctl/ca.pem"))
+    tls.check_hostname = False
+    if certificate:
+        tls.load_cert_chain(f"{certificate}.pem", f"{certificate}.key")
+    headers = {"authorization": f"Bearer {site.path('gpu-1', f'etc/infctl/{token}').read_text()}"} if token else {}
+    _, local_port = site.network.reach(site.network[host].address, port)
+    return httpx.get(f"https://127.0.0.1:{local_port}{path}", headers=headers, verify=tls, trust_env=False)
 
 
 @pytest.fixture(scope="module")
@@ -152,10 +166,39 @@ def test_hosts_join_and_a_pool_serves(site):
 
 
 def test_a_login_has_its_role_until_it_is_deleted(site):
-    token = site.run("gpu-1", "infctl cluster token new operator --name amy --allow-unsafe-etcd")
+    new_token = "infctl cluster token new operator --name amy"
+    if BINARIES[-1].version < (3, 5, 33):
+        assert "watch all keys" in site.run("gpu-1", new_token, code=6)
+    token = site.run("gpu-1", f"{new_token} --allow-unsafe-etcd")
     site.run(WORKER, f"infctl login {token}; infctl login; infctl cordon node/gpu-3; infctl logs group/llama-0")
     site.run(WORKER, "infctl cluster token new control", code=77)
-    site.run("gpu-1", "infctl delete user/amy --confirm amy")
+    login = "/root/.config/infctl/logins/default"
+    assert not site.run(WORKER, f"find {login} -name '*.token'")
+    amy = site.path(WORKER, f"{login[1:]}/user")
+    paths = {8070: "/v1/incidents", 8081: "/v1/streams"}
+    listeners = [(WORKER, 8070), ("gpu-2", 8070), ("gpu-2", 8081)]
+
+    def ask_all(**credentials):
+        return {ask(site, host, port, paths[port], **credentials).status_code for host, port in listeners}
+
+    until(lambda: ask_all(certificate=amy) == {200}, "all hosts know her")
+    assert ask_all(token="operator.token") == {401}
+    followed = site.run(WORKER, "infctl get endpoints -o name").split()[0].partition("/")[2]
+    tls = f"--cacert {login}/ca.pem --cert {login}/user.pem --key {login}/user.key"
+    watch = f"etcdctl {tls} --endpoints https://{site.network['gpu-2'].address}:2379 watch --prefix /infctl/v1/default"
+    etcd_starts = site.machines["gpu-2"].journal("etcd").count("Started ")
+    readers = [
+        subprocess.Popen(site.command(WORKER, f"exec timeout 90 {command}"), stdout=subprocess.PIPE)
+        for command in (f"infctl logs group/{followed} --follow", f"{watch}/streams/")
+    ]
+    with site.without_failed_requests(*CONTROLS):
+        assert all(reader.stdout.readline() for reader in readers)
+        assert all(reader.poll() is None for reader in readers)
+        site.run("gpu-1", "infctl delete user/amy --confirm amy")
+        for reader in readers:
+            reader.communicate(timeout=30)
+    until(lambda: ask_all(certificate=amy) == {401}, "all hosts refuse her")
+    assert site.machines["gpu-2"].journal("etcd").count("Started ") == etcd_starts
     site.run(WORKER, "infctl get groups", code=77)
     site.run(WORKER, f"infctl login {token}", code=77)
 
@@ -218,9 +261,7 @@ def test_certificates_have_renewed_twice(site):
     checks = [check["message"] for check in site.get("doctor")["checks"] if check["check"] == "certificates"]
     assert all(owner in str(checks) for owner in ("etcd ", "group/", "peer port", f"on node/{WORKER}")), checks
     assert "expired" not in str(checks)
-    _, port = site.network.reach(site.network["gpu-1"].address, 8070)
-    headers = {"authorization": f"Bearer {site.path('gpu-1', 'etc/infctl/viewer.token').read_text()}"}
-    metrics = httpx.get(f"https://127.0.0.1:{port}/metrics", headers=headers, verify=False, trust_env=False).text
+    metrics = ask(site, "gpu-1", 8070, "/metrics", token="viewer.token").text
     assert time.time() < float(re.search(r'expiry_seconds{file="/etc/infctl/etcd.pem"} (\S+)', metrics)[1])
     assert all(host["lastSnapshot"] for host in site.get("cluster status")["hosts"][:2])
 

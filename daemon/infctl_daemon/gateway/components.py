@@ -115,11 +115,10 @@ from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import IDLE_TIMEOUT, ConnectionPool
 from infctl_daemon.runtime import log as logging
-from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.client_tls import ClientTls
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+from infctl_daemon.runtime.read_access import ReadAccess
 from infctl_daemon.runtime.recorder import Recorder
-from infctl_daemon.runtime.server_tls import ServerTls
 from infctl_engine import host_memory
 
 if TYPE_CHECKING:
@@ -503,14 +502,14 @@ class Components:
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
-        admin_tls = None if settings.worker else access.admin_tls  # only the supervisor reaches a worker's
-        tls = ServerTls(admin_tls, self._log, "the admin port") if admin_tls else None
+        # Only the supervisor reaches a worker's port, and it has checked the caller.
+        credentials = (None, None) if settings.worker else (access.admin_token_file, access.admin_tls)
+        readers = ReadAccess(*credentials, self._log, "the admin port")
+        tls = readers.tls
         limiter = ConnectionLimiter(
             ADMIN_CONNECTIONS, bounds.head, tls, owner_only=access.owner_only and not settings.worker
         )
-        admin = AdminRoutes(
-            self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
-        )
+        admin = AdminRoutes(self.status, self.collector, streams, readers, limiter)
         admin_app = admin.app()
         if not access.knows_operators and not settings.worker:
             admin_app.middlewares.append(keep_ids_private)

@@ -20,7 +20,7 @@ HELP = "Collect diagnostics for a bug report."
 BUNDLE = """Write a tar.gz with the cluster's objects, events, intents, incidents and `infctl doctor` report.
 
 It also has each host's settings, and the journals of infctl's services and etcd. Other hosts send theirs only for an
-operator's token. A warning names each host that is missing: run the command there with sudo, which works without etcd.
+operator. A warning names each host that is missing: run the command there with sudo, which works without etcd.
 
 It contains no prompts, responses, keys or engine logs; environment values and secret arguments are redacted. It does
 contain names and addresses, so review it before sharing.

@@ -3,11 +3,14 @@
 Invariant: a response is accepted only from the expected process, and every failure is a typed error.
 """
 
+import asyncio
 import ssl
-from collections.abc import AsyncIterator, Mapping
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 from typing import ClassVar
 
 import httpx
@@ -21,6 +24,7 @@ from infctl.domain.tls_failure import TlsFailure, explain
 
 CONNECT_TIMEOUT_S = 3.0
 RESPONSE_TIMEOUT_S = 15.0
+NEW_LOGIN_S = 12.0  # a worker asks every 5 s, and two dead control hosts cost it 3 s each
 MAX_BYTES = 16 << 20
 
 
@@ -94,7 +98,8 @@ class ReadApi:
         if status == 401:
             return PermissionDenied(
                 f"the read API of {self.address} denied access: {message}",
-                hint="set INFCTL_READ_TOKEN_FILE, or read_token_file in the context, to a file with its token",
+                hint="use a context from infctl login; in a manual setup, set INFCTL_READ_TOKEN_FILE, "
+                "or read_token_file in the context, to a file with its token",
             )
         if status == 403:
             return PermissionDenied(f"{self.address}: {message}")
@@ -117,8 +122,25 @@ async def open_http(
     if cluster_target.read_token_file is not None:
         all_headers["authorization"] = f"Bearer {read_token(cluster_target.read_token_file).decode()}"
     verify = _cluster_tls_context(cluster_target) if url.startswith("https://") else _empty_tls_context()
-    async with httpx.AsyncClient(headers=all_headers, verify=verify, trust_env=False) as http:
+    auth = _NewLogin(cluster_target.login_folder) if cluster_target.login_folder else None
+    async with httpx.AsyncClient(headers=all_headers, auth=auth, verify=verify, trust_env=False) as http:
         yield http
+
+
+class _NewLogin(httpx.Auth):
+    """Repeats a refused request while the host may not have heard of this login yet."""
+
+    def __init__(self, folder: Path) -> None:
+        self._certificate = folder / "user.pem"
+
+    async def async_auth_flow(self, request: httpx.Request) -> AsyncGenerator[httpx.Request, httpx.Response]:
+        response = yield request
+        while response.status_code == 401 and self._is_new():
+            await asyncio.sleep(0.5)
+            response = yield request
+
+    def _is_new(self) -> bool:
+        return abs(time.time() - self._certificate.stat().st_mtime) < NEW_LOGIN_S
 
 
 @cache

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from infctl import __version__
 from infctl.adapters.sdnotify import Notifier
-from infctl.client.hosts import api, certificates, etcd_member, revocations, settings_files, snapshots, units
+from infctl.client.hosts import api, certificates, etcd_member, people, revocations, settings_files, snapshots, units
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.server import JoinServer
 from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, Reply, lock_host, require_state
@@ -63,6 +63,7 @@ class Agent:
             self._repeat("renewal", self._renew_control, CONTROL_SECONDS),
             self._repeat("restore", self._follow_restore, CONTROL_SECONDS),
             self._repeat("sync", self._sync_control, CONTROL_SECONDS),
+            self._repeat("people", lambda state: people.sync_control(self._get_registry(), state), CONTROL_SECONDS),
             self._repeat("snapshot", self._take_snapshot, SNAPSHOT_RETRY_SECONDS),
             self._repeat("revocations", self._enforce_revocations, CONTROL_SECONDS),
             self._repeat("cleanup", _remove_request_data, CLEANUP_SECONDS),
@@ -111,6 +112,7 @@ class Agent:
 
         report = self._build_report(state)
         reply = await sync(signing_requests=requests, report=report, revocations_digest=revocations.read_digest())
+        people.save_people(reply.people)
         if reply.files:
             await self._save_certificates(state, reply.files)
         await self._adopt(state, reply.cluster)

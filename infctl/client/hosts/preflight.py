@@ -26,6 +26,7 @@ from infctl.client.hosts.state import (
 from infctl.client.ops.auth_certs import parse_address
 from infctl.config.context import load_contexts
 from infctl.config.default_ports import ADMIN_PORT, NODE_PORT
+from infctl.config.security.people import PEOPLE_FILE
 from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, StoreUnavailable, UsageError
 from infctl.domain.ids import check_name
 from infctl.store.keys import Keys
@@ -53,7 +54,7 @@ def find_address(controls: Sequence[str]) -> str:
 def list_files(state: HostState) -> list[Path]:
     names = [f"{name}.{suffix}" for name in list_certificates(state.kind) for suffix in ("pem", "key")]
     names.append(REVOCATIONS_FILE)
-    names += ["ca.pem", "tokens", "node.yaml", *(_CONTROL_FILES if state.is_control else ())]
+    names += ["ca.pem", "tokens", PEOPLE_FILE, "node.yaml", *(_CONTROL_FILES if state.is_control else ())]
     return [FOLDER / name for name in names]
 
 

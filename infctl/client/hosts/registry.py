@@ -19,12 +19,13 @@ from infctl.client.ops.auth_init import grant_access
 from infctl.client.ops.identities import list_identities
 from infctl.client.ops.revocation import put_revocation
 from infctl.config.host_address import in_url
+from infctl.config.security.people import People, Person
 from infctl.domain.errors import Conflict, PermissionDenied, StoreError
 from infctl.domain.ids import check_name
 from infctl.ports.store import Compare, Delete, Op, Put
 from infctl.store.codec import decode, decode_stored, encode
 from infctl.store.keys import Keys
-from infctl.store.records.access import CONTROL, HOST_KINDS, Identity, TokenRecord
+from infctl.store.records.access import CONTROL, HOST_KINDS, USER_KINDS, Identity, TokenRecord
 from infctl.store.records.settings import NODE, Settings, SettingsChange
 from infctl.store.roles import Role
 
@@ -111,6 +112,17 @@ class Registry:
             value = stored.encode(replace(stored.record, report=request.report))
             await self.store.txn([Compare.unchanged(kv.key, kv.mod_revision)], [Put(kv.key, value)])
         return stored.record
+
+    async def list_people(self) -> People | None:
+        """Return who may use the read APIs, or None if etcd has been emptied."""
+        if not (identities := await list_identities(self.store, self.keys)):
+            return None
+        return {
+            user: Person(subject=identity.subject, is_viewer=role is Role.VIEWER)
+            for identity in identities
+            for user, role in identity.etcd_users.items()
+            if role in USER_KINDS and not identity.is_removed
+        }
 
     async def create_settings(self, cluster: ClusterInfo) -> None:
         """Store the first settings, unless there are some."""

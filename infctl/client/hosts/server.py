@@ -24,16 +24,12 @@ from infctl.client.hosts.state import (
 )
 from infctl.domain.errors import InfctlError, PermissionDenied, StoreUnavailable, UsageError
 from infctl.store.records.access import CONTROL, HOST_KINDS, WORKER
-from infctl.store.roles import Role
 
 _MAX_BODY_BYTES = 16384  # six signing requests have 3 kB, and a worker's report of its settings at most 8
 _READ_SECONDS = 10.0  # as for the node API
 _SHARED_FILES = {
     CONTROL: ("ca.key", "tokens", "operator.token", "viewer.token"),
     WORKER: ("tokens",),  # it holds only digests
-    Role.VIEWER: ("viewer.token",),
-    Role.OPERATOR: ("operator.token",),
-    Role.ADMIN: ("operator.token",),
 }
 
 
@@ -78,9 +74,12 @@ class JoinServer:
         if action == "sync":
             identity = await registry.check_in(request)
             files = certificates.sign(identity, state.cluster, request.signing_requests)
-            settings = (await registry.read_settings(identity))[0] if identity.kind in HOST_KINDS else None
-            entries = await revocations.answer(registry, request) if identity.kind in HOST_KINDS else None
-            return Reply(cluster=state.cluster, files=files, settings=settings, revocations=entries)
+            if identity.kind not in HOST_KINDS:
+                return Reply(cluster=state.cluster, files=files)
+            settings, _ = await registry.read_settings(identity)
+            entries = await revocations.answer(registry, request)
+            people = await registry.list_people()
+            return Reply(cluster=state.cluster, files=files, settings=settings, revocations=entries, people=people)
         identity = await registry.check_newcomer(request)
         if identity.kind in HOST_KINDS and identity.address != http.remote:
             hint = "hosts must reach each other without NAT; choose another --address"
@@ -93,7 +92,7 @@ class JoinServer:
             return Reply(cluster=state.cluster, version=__version__, etcd_version=etcd_version)
         files = certificates.sign(identity, state.cluster, request.signing_requests)
         await registry.register(identity, request.token)
-        files |= {name: (FOLDER / name).read_text() for name in _SHARED_FILES[identity.kind]}
+        files |= {name: (FOLDER / name).read_text() for name in _SHARED_FILES.get(identity.kind, ())}
         return Reply(cluster=state.cluster, files=files)
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from infctl.config.host_address import in_url
 from infctl.config.replace_file import replace_file
+from infctl.config.security.people import People
 from infctl.domain.errors import ConfigError, Conflict, NotFound, PermissionDenied
 from infctl.store.records.access import CONTROL, HostReport, Identity
 from infctl.store.records.settings import Settings
@@ -105,6 +106,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     etcd_version: str = ""
     revocations: list[str] | None = None  # for a worker that has another list
     settings: Settings | None = None
+    people: People | None = None  # only for a host
 
 
 def digest_of(text: str) -> str:

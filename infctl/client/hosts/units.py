@@ -9,6 +9,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +90,12 @@ WantedBy=multi-user.target
 
 async def run(*argv: str | Path, check: bool = True, user: str = "", stdin: str = "") -> bool:
     """Return whether the command has succeeded. Raises StartFailed."""
+    return not (await _run(argv, check=check, user=user, stdin=stdin)).returncode
+
+
+async def _run(
+    argv: Sequence[str | Path], *, check: bool = True, user: str = "", stdin: str = ""
+) -> subprocess.CompletedProcess[str]:
     command = list(map(str, argv))
     try:
         options = {"input": stdin, "capture_output": True, "errors": "replace", **_as_user(user)}
@@ -98,7 +105,7 @@ async def run(*argv: str | Path, check: bool = True, user: str = "", stdin: str 
     if check and process.returncode:
         output = process.stderr.strip()[-600:]
         raise StartFailed(f"{shlex.join(command)}: {output}", hint="fix that, and run the command again")
-    return not process.returncode
+    return process
 
 
 def _as_user(name: str) -> dict[str, Any]:
@@ -122,6 +129,11 @@ def path_of(unit: str) -> Path:
 
 async def is_active(unit: str) -> bool:
     return await run("systemctl", "is-active", unit, check=False)
+
+
+async def read_main_pid(unit: str) -> int:
+    """Return 0 if the service does not run. Raises StartFailed."""
+    return int((await _run(["systemctl", "show", "--property=MainPID", "--value", unit])).stdout)
 
 
 async def check_config(unit: str, path: Path, python: Path = OWN_PYTHON) -> None:
@@ -203,9 +215,9 @@ def write_context(state: HostState, name: str = "", folder: Path = FOLDER, *, ma
     old = load_contexts(path).contexts.get(name)
     tls = tls_files("admin" if state.is_control else "user", folder)
     token_file = folder / ("viewer.token" if state.kind == "viewer" else "operator.token")
-    context = Context(
-        name, state.cluster.endpoints, state.cluster.name, tls, token_file, protected=bool(old and old.protected)
-    )
+    read_token_file = token_file if token_file.exists() else None  # hosts that still run 0.5.0 need it
+    is_protected = bool(old and old.protected)
+    context = Context(name, state.cluster.endpoints, state.cluster.name, tls, read_token_file, protected=is_protected)
     save_context(context, make_current=make_current, path=path)
 
 

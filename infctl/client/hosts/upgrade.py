@@ -12,7 +12,7 @@ from pathlib import Path
 from packaging.version import Version
 
 from infctl import __version__
-from infctl.client.hosts import api, etcd_member, installation, preflight, sudo_user, units
+from infctl.client.hosts import api, etcd_member, installation, people, preflight, sudo_user, units
 from infctl.client.hosts.registry import Registry
 from infctl.client.hosts.state import FOLDER, HostState
 from infctl.config.replace_file import replace_file
@@ -42,6 +42,7 @@ async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_r
     installation.link_command(python)
     if state.is_control:
         await _upgrade_etcd(state, on_progress)
+        await people.end_watches()  # earlier releases left those of deleted people open
         await sudo_user.log_in(state, python, on_progress, is_new_host=False)
     on_progress(f"node/{state.name} runs infctl {__version__}")
 

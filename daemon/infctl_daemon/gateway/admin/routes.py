@@ -10,25 +10,29 @@ from aiohttp.typedefs import Handler
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
 from infctl_daemon.gateway.admin.status import GatewayStatus
-from infctl_daemon.gateway.admin.stream_routes import VIEWER, StreamRoutes
+from infctl_daemon.gateway.admin.stream_routes import READER, StreamRoutes, asks_for_content, reported_reader
 from infctl_daemon.gateway.errors import ClientError, json_response, typed_errors
-from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.exposition import metrics_response
+from infctl_daemon.runtime.read_access import ReadAccess, Role
 
 SERIES_PATH = "/series"  # a worker's metrics, for its supervisor
 
 
-def make_admin_app(tokens: BearerTokens, limiter: ConnectionLimiter, name: Callable[[], str]) -> web.Application:
-    """Return an application without routes that checks the operator's token and names the gateway."""
+def make_admin_app(access: ReadAccess, limiter: ConnectionLimiter, name: Callable[[], str]) -> web.Application:
+    """Return an application without routes that checks the caller and names the gateway."""
 
     @web.middleware
     async def authorize(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if refusal := tokens.refusal(request.headers):
+        if refusal := access.refusal(request):
             raise ClientError(ErrorType.UNAUTHORIZED, refusal)
         limiter.request_received(request.protocol)
-        request[VIEWER] = tokens.is_viewer(request.headers)
-        return await handler(request)
+        caller = access.identify(request)
+        if caller.role is Role.VIEWER and asks_for_content(request):
+            raise ClientError(ErrorType.UNAUTHORIZED, "a viewer cannot read prompts or output", status=403)
+        request[READER] = caller.subject or reported_reader(request)
+        with access.cut_when_revoked(request):
+            return await handler(request)
 
     async def add_gateway_header(request: web.Request, response: web.StreamResponse) -> None:
         response.headers["x-infctl-gateway"] = name()
@@ -45,11 +49,11 @@ class AdminRoutes:
     status: GatewayStatus
     collector: GatewayMetricsCollector
     stream_routes: StreamRoutes
-    tokens: BearerTokens
+    access: ReadAccess
     limiter: ConnectionLimiter
 
     def app(self) -> web.Application:
-        app = make_admin_app(self.tokens, self.limiter, lambda: self.status.context.name)
+        app = make_admin_app(self.access, self.limiter, lambda: self.status.context.name)
         if self.status.context.worker_of:
             app.router.add_get(SERIES_PATH, self._list_series)
         app.router.add_get("/v1/launches", self._list_launches)

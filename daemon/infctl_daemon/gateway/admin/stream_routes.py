@@ -26,7 +26,7 @@ from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
 
-VIEWER = web.RequestKey("viewer", bool)  # the request's token may not read prompts or output
+READER = web.RequestKey("reader", str)  # who asks, for the audit log
 ACTOR_HEADER = "x-infctl-actor"
 MAX_FOLLOWERS = 16
 POLL_INTERVAL = 0.25
@@ -79,7 +79,7 @@ class StreamRoutes:
         if followers.locked():
             raise ClientError(ErrorType.OVERLOADED, f"at most {MAX_FOLLOWERS} streams can be followed at once")
         async with followers:
-            log.info("stream.followed", stream=target_id, by=_reader_name(request))
+            log.info("stream.followed", stream=target_id, by=request[READER])
             if content:
                 self._audit_read(request, target_id)
             response = web.StreamResponse(headers={"content-type": "application/jsonl"})
@@ -98,17 +98,15 @@ class StreamRoutes:
 
     def _wants_content(self, request: web.Request) -> bool:
         """Return whether content is requested. Raises ClientError if the caller may not read it."""
-        if request.query.get("content", "0") != "1":
+        if not asks_for_content(request):
             return False
         if not self.guarded:
             message = "reading prompts and output requires an admin token (adminTokenFile) or client certificates"
             raise ClientError(ErrorType.UNAUTHORIZED, message, status=403)
-        if request[VIEWER]:
-            raise ClientError(ErrorType.UNAUTHORIZED, "a viewer token cannot read prompts or output", status=403)
         return True
 
     def _audit_read(self, request: web.Request, target_id: str) -> None:
-        principal = _reader_name(request)
+        principal = request[READER]
         self.records.announce("stream.content-read", f"stream/{target_id}", "", f"by {principal}", {}, actor=principal)
         log.info("stream.content_read", stream=target_id, by=principal)
 
@@ -169,7 +167,11 @@ def _content(stream: Stream) -> dict[str, Any]:
     }
 
 
-def _reader_name(request: web.Request) -> str:
-    """Return the reader's self-reported name; all operators share one token."""
+def asks_for_content(request: web.Request) -> bool:
+    return request.query.get("content") == "1"
+
+
+def reported_reader(request: web.Request) -> str:
+    """Return the name that the reader gives, since a token does not tell who holds it."""
     actor = request.headers.get(ACTOR_HEADER, "")[:MAX_ACTOR_LENGTH]
     return actor if actor and actor.isprintable() else f"unknown user at {request.remote}"

@@ -22,7 +22,7 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.runtime.bearer import bearer
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.server_tls import ServerTls
+from infctl_daemon.runtime.server_tls import ServerTls, common_name
 
 OPEN = frozenset({"/health", "/ready", "/health_generate", "/ping"})  # load balancers have no key
 # reading or cancelling a response, or running its tool calls, does not count as a new request
@@ -91,7 +91,7 @@ class AuthMiddleware:
         for key in sent_keys:  # Anthropic's clients may send both
             if (api_key := self.api_keys.of(key)) is not None:
                 return api_key
-        if self.tls is not None and (name := _common_name(request)):
+        if self.tls is not None and (name := common_name(request)):
             if not NAME.fullmatch(name) or name == ANYONE.name:
                 raise ClientError(ErrorType.UNAUTHORIZED, f"the certificate's CN {name[:80]!r} is not a valid name")
             return self.api_keys.of_certificate(name)
@@ -99,9 +99,3 @@ class AuthMiddleware:
             return None
         message = "invalid API key" if sent_keys else "an API key is required; send Authorization: Bearer KEY"
         raise ClientError(ErrorType.UNAUTHORIZED, message)
-
-
-def _common_name(request: web.Request) -> str:
-    """Return the CN of the client certificate, which the TLS handshake has verified, or ""."""
-    cert = request.get_extra_info("peercert") or {}
-    return next((str(value) for part in cert.get("subject", ()) for name, value in part if name == "commonName"), "")

@@ -16,17 +16,16 @@ from aiohttp import web
 from infctl.domain.request.events import ErrorType
 from infctl.store.gateway_workers import merge_stats
 from infctl_daemon.gateway.admin.routes import SERIES_PATH, make_admin_app
-from infctl_daemon.gateway.admin.stream_routes import ACTOR_HEADER
+from infctl_daemon.gateway.admin.stream_routes import ACTOR_HEADER, READER
 from infctl_daemon.gateway.errors import ClientError, json_response
 from infctl_daemon.gateway.workers.merged_metrics import MergedMetrics
 from infctl_daemon.gateway.workers.messages import Stage
 from infctl_daemon.gateway.workers.process import WorkerProcess
-from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.exposition import metrics_response
+from infctl_daemon.runtime.read_access import ReadAccess
 
 ANSWER_SECONDS = 4.0  # long enough for an overloaded worker, and within a scrape's usual 10 s
-FORWARDED_HEADERS = ("authorization", ACTOR_HEADER)
 FAILURES = (aiohttp.ClientError, TimeoutError)
 
 
@@ -34,14 +33,14 @@ FAILURES = (aiohttp.ClientError, TimeoutError)
 class MergedAdmin:
     name: str
     workers: Mapping[int, WorkerProcess]
-    tokens: BearerTokens
+    access: ReadAccess
     limiter: ConnectionLimiter
     restarts: int = 0
     _metrics: MergedMetrics = field(default_factory=MergedMetrics)
     _scraping: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def app(self) -> web.Application:
-        app = make_admin_app(self.tokens, self.limiter, lambda: self.name)
+        app = make_admin_app(self.access, self.limiter, lambda: self.name)
         app.router.add_get("/v1/launches", self._merge_launches)
         app.router.add_get("/v1/streams", self._list_streams)
         app.router.add_get("/v1/streams/{id}", self._relay, allow_head=False)
@@ -114,12 +113,10 @@ class MergedAdmin:
 
 
 async def _get(worker: WorkerProcess, request: web.Request, path: str) -> aiohttp.ClientResponse:
-    """Ask a worker with the operator's credentials. Raises FAILURES."""
+    """Ask a worker for a caller who has been checked. Raises FAILURES."""
     if worker.admin.closed:
         raise aiohttp.ServerDisconnectedError
-    headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
-    headers.setdefault(ACTOR_HEADER, f"unknown user at {request.remote}")
-    return await worker.admin.get(path, headers=headers)
+    return await worker.admin.get(path, headers={ACTOR_HEADER: request[READER]})
 
 
 def _term_of(answer: dict[str, Any] | None) -> int:

@@ -32,9 +32,8 @@ from infctl_daemon.gateway.workers.admin import MergedAdmin
 from infctl_daemon.gateway.workers.messages import Stage
 from infctl_daemon.gateway.workers.process import WorkerProcess
 from infctl_daemon.runtime import log as logging
-from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
-from infctl_daemon.runtime.server_tls import ServerTls
+from infctl_daemon.runtime.read_access import ReadAccess
 
 RESTART_SECONDS = 1.0  # between two starts of a worker, at least
 RELEASE_SECONDS = 5.0
@@ -73,9 +72,10 @@ class Supervisor:
             }
         access = settings.access
         logger = logging.get("gateway", gateway=settings.name)
-        tls = ServerTls(access.admin_tls, logger, "the admin port") if access.admin_tls else None
+        readers = ReadAccess(access.admin_token_file, access.admin_tls, logger, "the admin port")
+        tls = readers.tls
         limiter = ConnectionLimiter(ADMIN_CONNECTIONS, access.bounds.head, tls, owner_only=access.owner_only)
-        self._admin = MergedAdmin(settings.name, self._workers, BearerTokens(access.admin_token_file, logger), limiter)
+        self._admin = MergedAdmin(settings.name, self._workers, readers, limiter)
         admin_app = self._admin.app()
         if not access.knows_operators:
             admin_app.middlewares.append(keep_ids_private)

@@ -19,9 +19,10 @@ from infctl_daemon.node.api.incidents import IncidentRoutes
 from infctl_daemon.node.api.logs import LogRoutes
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.launch.exit_record import digest as digest_of
-from infctl_daemon.runtime.bearer import BearerTokens, bearer, matches_digest
+from infctl_daemon.runtime.bearer import bearer, matches_digest
 from infctl_daemon.runtime.engine_metrics import EngineMetrics
 from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.read_access import ReadAccess, Role
 
 DEADLINE = 10.0
 MAX_KV_POLLS = 64  # that may wait at once; they must leave connections for the other routes
@@ -32,10 +33,10 @@ class ReadApiRoutes:
     """`on_request` is called with each connection that sends a request."""
 
     def __init__(
-        self, reporter: NodeReporter, token: BearerTokens, log: Logger, on_request: Callable[[Any], None]
+        self, reporter: NodeReporter, access: ReadAccess, log: Logger, on_request: Callable[[Any], None]
     ) -> None:
         self._reporter = reporter
-        self._token = token
+        self._access = access
         self._log = log
         self._logs = LogRoutes(reporter)
         self._incidents = IncidentRoutes(reporter)
@@ -72,20 +73,21 @@ class ReadApiRoutes:
             f"{LAUNCH_PATH}/log": self.log,
         }
         for path, handler in protected.items():
-            app.router.add_get(path, self._with_token(handler))
+            app.router.add_get(path, self._protect(handler))
         return app
 
     async def _add_node_header(self, request: web.Request, response: web.StreamResponse) -> None:
         """Name this node in the response, in case a client reached the wrong host's loopback."""
         response.headers["x-infctl-node"] = self._reporter.node
 
-    def _with_token(self, handler: Handler) -> Handler:
-        async def check_token(request: web.Request) -> web.StreamResponse:
-            if refusal := self._token.refusal(request.headers):
+    def _protect(self, handler: Handler) -> Handler:
+        async def check_caller(request: web.Request) -> web.StreamResponse:
+            if refusal := self._access.refusal(request):
                 raise unauthorized(refusal)
-            return await handler(request)
+            with self._access.cut_when_revoked(request):
+                return await handler(request)
 
-        return check_token
+        return check_caller
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -138,8 +140,8 @@ class ReadApiRoutes:
         """Return the host's redacted settings and journals, which otherwise only root can read."""
         if not await self._reporter.in_thread(host_files.list_settings):
             return json_response(host_files.HostFiles())
-        if not self._token.is_operator(request.headers):
-            raise ApiError(403, "unauthorized", "only an operator's token can read journals and settings")
+        if self._access.identify(request).role is not Role.OPERATOR:
+            raise ApiError(403, "unauthorized", "only an operator can read journals and settings")
         async with self._bundle_lock:
             return json_response(await self._reporter.in_thread(host_files.read_host_files))
 

@@ -22,9 +22,9 @@ from infctl.ports.tls import TlsFiles
 from infctl_daemon.node.api.errors import ApiError
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.api.routes import ReadApiRoutes
-from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.read_access import ReadAccess
 from infctl_daemon.runtime.server_tls import ServerTls
 
 MAX_CONNECTIONS = 256
@@ -108,16 +108,16 @@ class ReadApiServer:
         self._log = log
         self._on_listening = on_listening
         self._engines_at = engines_at
-        token = BearerTokens(api.token_file, log)
-        tls = ServerTls(api.tls, log, "the read API") if api.tls else None
+        access = ReadAccess(api.token_file, api.tls, log, "the read API")
+        tls = access.tls
         self._main = self._gateways = _Listener(
-            lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).app(), tls, api.owner_only
+            lambda limiter: ReadApiRoutes(reporter, access, log, limiter.request_received).app(), tls, api.owner_only
         )
         if api.loopback and not api.advertise and not is_loopback(engines_at):
             files = TlsFiles(cert=engine_tls.cert, key=engine_tls.key) if engine_tls else None
             tls = ServerTls(files, log, "the read API for gateways") if files else None
             self._gateways = _Listener(
-                lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).gateway_app(), tls
+                lambda limiter: ReadApiRoutes(reporter, access, log, limiter.request_received).gateway_app(), tls
             )
         if not api.knows_operators:
             self._main.app.middlewares.append(_keep_logs_private)
