@@ -43,12 +43,16 @@ class ClusterFlags:
         from infctl.client.connect import find_cluster, is_update_due
 
         target = find_cluster(self.endpoints, self.context, self.cluster)
-        if target.login_folder and is_update_due(target.login_folder):
+        if (folder := target.login_folder) is None:
+            return target
+        if is_update_due(folder):
             from infctl.client.hosts.login import update_endpoints
 
-            update_endpoints(target.login_folder)
-            return find_cluster(self.endpoints, self.context, self.cluster)
-        return target
+            update_endpoints(folder)
+            target = find_cluster(self.endpoints, self.context, self.cluster)
+        from infctl.client.hosts.follow_controls import follow_controls
+
+        return follow_controls(target, folder)
 
 
 Labels = Annotated[

@@ -6,14 +6,14 @@ variables. The token for the read-only APIs comes from INFCTL_READ_TOKEN_FILE, e
 
 import os
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from infctl.config.security.tls_files import check_files, from_environment
-from infctl.domain.errors import InfctlError, StoreUnavailable, UsageError
+from infctl.domain.errors import StoreUnavailable, UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:  # shell completion imports this module
     from infctl.store.keys import Keys
 
 _LOGIN_UPDATE_SECONDS = 600.0  # less than replacing three control hosts takes, and rare enough to slow no script
-_FOLLOW_SECONDS = 1.0  # for one read on an open connection
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +30,7 @@ class ClusterTarget:
     """Connection settings of a cluster. `origin` names their source, for messages.
 
     `protected` clusters require extra confirmation for changes. A context from `infctl login` has a `login_folder`.
+    `after_use` gets the open store once a command has done its work.
     """
 
     endpoints: tuple[str, ...]
@@ -41,6 +41,7 @@ class ClusterTarget:
     protected: bool = False
     login: PasswordLogin | None = None
     login_folder: Path | None = None
+    after_use: Callable[[Store, Keys], Awaitable[None]] | None = None
 
 
 def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> ClusterTarget:
@@ -124,7 +125,8 @@ async def open_cluster(cluster_target: ClusterTarget) -> AsyncIterator[tuple[Sto
     )
     try:
         yield store, keys
-        await follow_controls(cluster_target, store, keys)
+        if cluster_target.after_use:
+            await cluster_target.after_use(store, keys)
     except StoreUnavailable as error:
         if cluster_target.login_folder and type(error) is StoreUnavailable:
             advice = "if all control hosts have been replaced, run infctl login --control HOST"
@@ -132,26 +134,6 @@ async def open_cluster(cluster_target: ClusterTarget) -> AsyncIterator[tuple[Sto
         raise
     finally:
         await store.close()
-
-
-async def follow_controls(cluster_target: ClusterTarget, store: Store, keys: Keys) -> None:
-    """Save the control hosts that etcd lists in a login's context, so that it outlasts those that it knew.
-
-    It never fails, because the command has done its work.
-    """
-    if cluster_target.login_folder is None:
-        return
-    import asyncio
-
-    from infctl.client.ops.identities import list_controls, list_identities
-
-    with suppress(InfctlError, OSError):
-        controls = list_controls(await asyncio.wait_for(list_identities(store, keys), _FOLLOW_SECONDS))
-        known = {endpoint.rpartition(":")[0].strip("[]") for endpoint in cluster_target.endpoints}
-        if controls and set(controls) != known:
-            from infctl.client.hosts.login import save_controls  # slow to import
-
-            save_controls(cluster_target.login_folder, controls)
 
 
 def actor() -> str:

@@ -5,7 +5,7 @@ from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd.admin import EtcdAdmin
-from infctl.client.connect import ClusterTarget, follow_controls
+from infctl.client.connect import ClusterTarget
 from infctl.client.diagnose.cluster_doctor import probe_member
 from infctl.client.ops.identities import list_identities
 from infctl.client.state.read import read_prefixes
@@ -25,7 +25,8 @@ async def read_status(target: ClusterTarget) -> dict[str, Any]:
         identities = await list_identities(store, keys)
         snapshot = await read_prefixes(store, keys, ("nodes",))
         members = await EtcdAdmin(store).members()
-        await follow_controls(target, store, keys)
+        if target.after_use:
+            await target.after_use(store, keys)
     except StoreDenied:
         raise
     except StoreUnavailable as error:
