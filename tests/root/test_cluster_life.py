@@ -306,7 +306,12 @@ def test_one_host_recovers_the_quorum_and_another_leaves(site):
         site.run(WORKER, "systemctl start infctl-cluster")
         until(lambda: read_launches(site).keys() & before.keys(), "the worker's launch is back")
     assert "still in the cluster" in site.run(WORKER, f"infctl cluster leave --confirm {WORKER}", code=6)
+    tls = "--cacert /etc/infctl/ca.pem --cert /etc/infctl/daemon.pem --key /etc/infctl/daemon.key"
+    watch = f"etcdctl {tls} --endpoints https://{site.network['gpu-1'].address}:2379 watch --prefix /infctl/v1/default"
+    watcher = subprocess.Popen(site.command(WORKER, f"exec timeout 90 {watch}/gateways/"), stdout=subprocess.PIPE)
+    assert watcher.stdout.readline()
     site.run("gpu-1", f"infctl delete node/{WORKER} --force --confirm {WORKER}")
+    watcher.communicate(timeout=30)
     site.run(WORKER, f"infctl cluster leave --confirm {WORKER}")
     assert not site.run(WORKER, "ls /etc/infctl; ! pgrep -u infctl-engine")
     assert WORKER not in str(site.get("cluster status"))

@@ -1,6 +1,6 @@
-"""The agent's part in locking deleted people out (ADR 44).
+"""The agent's part in locking deleted people and hosts out (ADR 44).
 
-Invariants: a host keeps its list of people while it cannot get a current one; once etcd has lost a person's user, no
+Invariants: a host keeps its list of people while it cannot get a current one; once etcd has lost a user, no
 connection from before that stays open, because etcd checks a watch only when it is opened.
 """
 
@@ -17,7 +17,7 @@ from infctl.client.hosts.state import ETCD_PORT, FOLDER, HostState, require_stat
 from infctl.config.replace_file import replace_file
 from infctl.config.security.people import PEOPLE_FILE, People
 
-# The people who may have a connection to this host's etcd. The file outlasts the agent, but not the connections.
+# The users who may have a connection to this host's etcd. The file outlasts the agent, but not the connections.
 _CONNECTED = Path("/run/infctl-cluster.people")
 
 
@@ -36,14 +36,14 @@ def save_people(people: People | None, folder: Path = FOLDER) -> None:
 
 
 async def sync_control(registry: Registry, state: HostState) -> None:
-    """Update a control host's list, and end the watches of deleted people. Raises InfctlError or OSError."""
+    """Update a control host's list, and end the watches of deleted users. Raises InfctlError or OSError."""
     if state.must_rejoin:
         return
     people = await registry.list_people()
     if require_state() != state:  # a restore has begun, and these may be the snapshot's
         return
     save_people(people)
-    users = {user for user in await registry.auth.users() if user.startswith("user@")}
+    users = set(await registry.auth.users())
     known = set(_CONNECTED.read_text().split()) if _CONNECTED.exists() else set()
     if known - users:
         async with aclosing(Registry(state.cluster.name, [state.address])) as own_member:
