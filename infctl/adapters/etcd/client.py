@@ -11,7 +11,8 @@ Invariants:
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
 from typing import IO, Any
 
 import grpc.aio
@@ -182,22 +183,10 @@ class EtcdStore:
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
         """Renew once on a separate stream, so that a hung member costs at most `timeout`."""
         member = self._get_member()
-
-        async def send_request() -> AsyncIterator[Any]:
-            yield message("LeaseKeepAliveRequest")(id=lease_id)
-
-        call = member.stream("LeaseKeepAlive", send_request(), timeout)
         known_revision = self._revision
-        try:
+        request = message("LeaseKeepAliveRequest")(id=lease_id)
+        with self._open_stream(member, "LeaseKeepAlive", request, timeout) as call:
             response = await call.read()
-        except grpc.aio.AioRpcError as error:
-            self._members.rotate(member)
-            raise member.failure(error.code().name, error.details() or "") from None
-        except asyncio.CancelledError:
-            self._raise_if_cancelled_by_grpc()
-            raise
-        finally:
-            call.cancel()
         if response is grpc.aio.EOF:
             self._members.rotate(member)
             raise StoreUnavailable("etcd ended the keep-alive without a response")
@@ -242,16 +231,22 @@ class EtcdStore:
 
     async def download(self, file: IO[bytes], *, timeout: float) -> None:
         """Write the current member's database and then its SHA-256, as `etcdctl snapshot save` does."""
-        member = self._get_member()
-
-        async def send_request() -> AsyncIterator[Any]:
-            yield message("SnapshotRequest")()
-
-        call = member.stream("Snapshot", send_request(), timeout)
-        try:
+        with self._open_stream(self._get_member(), "Snapshot", message("SnapshotRequest")(), timeout) as call:
             async for response in call:
                 file.write(response.blob)
+
+    @contextmanager
+    def _open_stream(self, member: Member, rpc: str, request: Any, timeout: float) -> Iterator[Any]:
+        """Send one request, and yield the call from which to read the responses."""
+
+        async def send_request() -> AsyncIterator[Any]:
+            yield request
+
+        call = member.stream(rpc, send_request(), timeout)
+        try:
+            yield call
         except grpc.aio.AioRpcError as error:
+            self._members.rotate(member)
             raise member.failure(error.code().name, error.details() or "") from None
         except asyncio.CancelledError:
             self._raise_if_cancelled_by_grpc()
