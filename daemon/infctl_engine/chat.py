@@ -1,6 +1,6 @@
 """Runs the two halves of SGLang's chat route apart: preparing a request, and parsing its output (ADR 16).
 
-Nothing here knows a model family. `serving` is the engine's `OpenAIServingChat`.
+`tool_calls` corrects what the tool parsers find. `serving` is the engine's `OpenAIServingChat`.
 """
 
 from __future__ import annotations
@@ -8,24 +8,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import re
 import types
-from collections.abc import AsyncIterator, Generator, Sequence
-from functools import cache
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from functools import cache, cached_property
 from typing import Any
 
 import msgspec
 from pydantic import BaseModel
 from sglang.srt.entrypoints.openai.protocol import ChatCompletionRequest
+from sglang.srt.function_call.function_call_parser import FunctionCallParser
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
-from sglang.srt.parser.response_template import tool_close_token_ids
+from sglang.srt.parser.response_template import grammar_holds_calls, tool_close_token_ids
 
 from infctl_engine import media
 from infctl_engine.fields import changed_fields, unknown_fields
 from infctl_engine.protocol import Delta, Rendered, RenderRequest, WireDelta
 from infctl_engine.replay import log
 from infctl_engine.token_feed import Finish
+from infctl_engine.tool_calls import CorrectedStream
+from infctl_engine.tool_values import parameters_for_parser
 
 MAX_WHOLE_BYTES = 512 * 1024  # a journal writes it to etcd as one value
+MAX_PYTHONIC_ARGUMENTS = 4  # that parser's time is exponential in their number, so it gets no second run with more
+_MARKER_START = re.compile(r"\s*<[|\w]*")
+_PYTHONIC_ARGUMENT = re.compile(r"[a-zA-Z]\w*=")
 
 
 class _ParserState(msgspec.Struct):
@@ -169,6 +176,68 @@ def _client_stop_ids(manager: Any, sampling: dict[str, Any]) -> list[int]:
     return [token for token in sampling.get("stop_token_ids") or () if token not in end_ids]
 
 
+class _ToolParser:
+    """The `ToolParser` of one request. The chat route must `bind` its arguments before a step."""
+
+    def __init__(self, serving: Any, request: Any) -> None:
+        self._serving = serving
+        self._request = request
+        self._parsers: dict[int, Any] = {}  # the route makes one where there is none
+        self._step: Callable[..., AsyncIterator[str]] | None = None
+
+    def bind(self, index: int, *args: Any, **kwargs: Any) -> None:
+        self._parsers = args[0]
+        self._step = lambda text, flush: self._serving._process_tool_call_stream(
+            index, text, *args, flush=flush, **kwargs
+        )
+
+    @cached_property
+    def _sglang_parser(self) -> Any:
+        serving = self._serving
+        tools = serving._effective_tools(self._request)
+        return FunctionCallParser(tools, serving.tool_call_parser, tokenizer=serving.tokenizer_manager.tokenizer)
+
+    @cached_property
+    def closing(self) -> str:
+        detector = self._sglang_parser.detector
+        marker = (getattr(detector, "eot_token", "") or getattr(detector, "tool_call_end_token", "")).strip()
+        return marker if marker.endswith(">") else ""  # a bracket also occurs in arguments
+
+    def has_markup(self, text: str) -> bool:
+        return self._would_stall(text) or bool(self._sglang_parser.has_tool_call(text))
+
+    def parse_step(self, text: str, *, flush: bool = False) -> list[Delta]:
+        assert self._step is not None
+        deltas: list[Delta] = []
+        with contextlib.suppress(StopIteration):  # it awaits nothing
+            _collect(self._step(text, flush), lambda event: deltas.extend(_deltas_of(event))).send(None)
+        return deltas
+
+    def flush(self) -> list[Delta]:
+        return self.parse_step("", flush=True)
+
+    def restart(self) -> None:
+        self._parsers.clear()
+
+    def parse_whole(self, text: str) -> list[Delta]:
+        if self._would_stall(text):
+            return []
+        request = self._request
+        is_constrained = grammar_holds_calls(
+            request._response_parser_tool_grammar, request._response_parser_grammar_start
+        )
+        tools = self._serving._effective_tools(request)
+        finish = {"type": "length"}  # with `stop`, some parsers raise for a call that has not ended
+        calls, content, _ = self._serving._process_tool_calls(
+            text, tools, finish, request.tool_choice, 0, request._response_parser_prefix, is_constrained
+        )
+        return _deltas_in({"content": content, "tool_calls": [call.model_dump() for call in calls or ()]})
+
+    def _would_stall(self, text: str) -> bool:
+        is_pythonic = self._serving.tool_call_parser == "pythonic"
+        return is_pythonic and len(_PYTHONIC_ARGUMENT.findall(text)) > MAX_PYTHONIC_ARGUMENTS
+
+
 class SglangParser:
     """The `ChatParser` for one `GenerateReqInput`. It must be closed.
 
@@ -188,23 +257,32 @@ class SglangParser:
         self._no_stop_trim = sampling.get("no_stop_trim", False)
         meta = {"id": generation.rid, "prompt_tokens": len(generation.input_ids), "weight_version": ""}
         self._frame: dict[str, Any] = {"text": "", "output_ids": [], "meta_info": meta}
-        self._events: list[str] = []
+        self._events: list[str | list[Delta]] = []
+        self._state = state
+        self._request = _request_of(state)
+        schemas = {}
+        for tool in serving._effective_tools(self._request):
+            schemas[tool.function.name] = tool.function.parameters
+            tool.function.parameters = parameters_for_parser(serving.tool_call_parser, tool.function.parameters)
+        self._tool_parser = _ToolParser(serving, self._request)
+        self._calls = CorrectedStream(self._tool_parser, schemas)
+        self._text_opening = _text_opening(serving, sampling) if self._request.separate_reasoning else ""
+        self._last_text = ""  # the last delta, if it was text
+        self._is_reasoning = bool(generation.require_reasoning)
         serving = copy.copy(serving)
         serving.tokenizer_manager = _FrameSource(serving.tokenizer_manager)
         self._serving = copy.copy(serving)  # for whole texts
         if not state.parse_calls:
             serving.tool_call_parser = None
-        self._state = state
-        self._calls = 0
-        self._has_arguments = False  # of the last call
-        if hasattr(serving, "_check_for_unstreamed_tool_args"):
-            serving._check_for_unstreamed_tool_args = self._close_call
-        self._route = self._collect(serving._generate_chat_stream(generation, _request_of(state), None))
+        serving._process_tool_call_stream = self._parse_calls
+        serving._check_for_unstreamed_tool_args = lambda *args, **kwargs: None  # it would close half a call
+        self._route = _collect(serving._generate_chat_stream(generation, self._request, None), self._events.append)
         self._route.send(None)
 
-    async def _collect(self, events: AsyncIterator[str]) -> None:
-        async for event in events:
-            self._events.append(event)
+    async def _parse_calls(self, index: int, text: str, *args: Any, flush: bool, **kwargs: Any) -> AsyncIterator[Any]:
+        """Stands in for the chat route's step through the tool parser."""
+        self._tool_parser.bind(index, *args, **kwargs)
+        yield self._calls.finish(text) if flush else self._calls.feed(text)
 
     def decode(self, ids: list[int]) -> str:
         return str(self._tokenizer.decode(ids, **self._decoding))
@@ -214,10 +292,12 @@ class SglangParser:
 
     def parse(self, ids: list[int], text: str, finish: Finish | None) -> list[Delta]:
         """Raises whatever SGLang's parsers raise."""
+        if finish and text and hasattr(self._serving._reasoning_detector, "TEXT_START_TOKEN"):
+            return self.parse([], text, None) + self.parse(ids, "", finish)  # it stops at the end of the reasoning
         frame = self._frame
         whole_text = frame.pop("text")  # with only one reference, CPython extends it without a copy
         whole_text += text
-        frame["text"] = whole_text
+        frame["text"] = self._with_text_opening(whole_text, len(text)) if self._text_opening else whole_text
         frame["output_ids"] += ids
         finish = finish and dict(finish)  # SGLang changes it when it finds calls
         frame["meta_info"].update(finish_reason=finish, completion_tokens=len(frame["output_ids"]))
@@ -225,45 +305,56 @@ class SglangParser:
             self._route.send(frame)
         except StopIteration:  # only an error ends the route before its frames end
             raise ChatRouteError(*self._events[-2:-1]) from None
-        deltas = self._unread_deltas()
-        self._events.clear()
-        for kind, _ in deltas:
-            if kind in ("call", "arguments"):
-                self._calls += kind == "call"
-                self._has_arguments = kind == "arguments"
-        if finish and self._calls and not self._has_arguments and self._ends_in_broken_call():
-            deltas.append(("arguments", "{"))  # clients take empty arguments for a complete call
-        return deltas
-
-    def _unread_deltas(self) -> list[Delta]:
         deltas: list[Delta] = []
         for event in self._events:
-            for choice in msgspec.json.decode(event.removeprefix("data: "))["choices"]:
-                deltas += _deltas_in(choice["delta"])
-        return deltas
+            deltas += _deltas_of(event) if isinstance(event, str) else event
+        self._events.clear()
+        if deltas:
+            self._last_text = deltas[-1][1] if deltas[-1][0] == "text" else ""
+        return deltas + self._text_held_by_reasoning_parser() if finish else deltas
 
-    def _close_call(self, *args: Any, **kwargs: Any) -> Any:
-        """SGLang ends a stream by closing the arguments that it could read, even if the model wrote more of them."""
-        event = self._serving._check_for_unstreamed_tool_args(*args, **kwargs)
-        return None if event and self._ends_in_broken_call() else event
+    def _text_held_by_reasoning_parser(self) -> list[Delta]:
+        """That of gpt-oss keeps what could begin a marker, even at the end."""
+        if not self._last_text:
+            return []
+        _, found, rest = self._frame["text"].rpartition(self._last_text)
+        return [("text", rest)] if found and _MARKER_START.fullmatch(rest) else []
 
-    def _ends_in_broken_call(self) -> bool:
-        """Tell whether the stream has a call that the parser for whole texts rejects."""
-        whole = self._whole_deltas()
-        return whole is not None and _count_calls(whole) < self._calls + _count_calls(self._unread_deltas())
+    def _with_text_opening(self, text: str, new_length: int) -> str:
+        """Insert the marker at the end of the reasoning, if that is among the last `new_length` characters."""
+        position = 0
+        if self._is_reasoning:
+            reasoning_end = self._serving._reasoning_detector.think_end_token
+            position = text.find(reasoning_end, max(0, len(text) - new_length - len(reasoning_end)))
+            if position < 0:
+                return text
+            position += len(reasoning_end)
+        opening = self._text_opening
+        self._text_opening = ""
+        return text[:position] + opening + text[position:]
 
     def _whole_deltas(self) -> list[Delta] | None:
-        """Return what the parsers for whole texts find, or None if they fail."""
-        request = _request_of(self._state)
+        """Return what the parsers for whole texts find, or None if the streamed answer is better."""
+        if self._calls.overrules_whole:
+            return None
+        outputs = []  # without the reasoning
+        serving = copy.copy(self._serving)
+
+        def parse_calls(text: str, *args: Any, **kwargs: Any) -> Any:
+            outputs.append(text)
+            return self._serving._process_tool_calls(text, *args, **kwargs)
+
+        serving._process_tool_calls = parse_calls
         frame = {**self._frame, "meta_info": copy.deepcopy(self._frame["meta_info"])}  # they change the finish reason
         try:
-            message = self._serving._build_chat_response(request, [frame], 0).choices[0].message
+            message = serving._build_chat_response(self._request, [frame], 0).choices[0].message
         except Exception:
             log.exception("infctl: cannot parse a whole answer, so the client gets the streamed one")
             return None
-        if _forces_call(request) and not message.tool_calls:  # as after reasoning that stays in the text
+        if _forces_call(self._request) and not message.tool_calls:  # as after reasoning that stays in the text
             return None
-        return _deltas_in(message.model_dump())
+        deltas = _deltas_in(message.model_dump())
+        return self._calls.correct_whole(deltas, outputs[0]) if outputs else deltas
 
     async def parse_whole(self) -> tuple[WireDelta, ...]:
         """Return the finished output as a `whole` delta, if the client waits for a whole answer."""
@@ -280,8 +371,20 @@ class SglangParser:
             self._route.send(None)
 
 
-def _count_calls(deltas: list[Delta]) -> int:
-    return sum(kind == "call" for kind, _ in deltas)
+def _text_opening(serving: Any, sampling: dict[str, Any]) -> str:
+    """Return a marker without which the reasoning parser drops the answer, if a grammar keeps the model from it."""
+    has_grammar = any(map(sampling.get, ("json_schema", "regex", "ebnf")))
+    return getattr(serving._reasoning_detector, "TEXT_START_TOKEN", "") if has_grammar else ""
+
+
+async def _collect(events: AsyncIterator[Any], take: Callable[[Any], None]) -> None:
+    async for event in events:
+        take(event)
+
+
+def _deltas_of(event: str) -> list[Delta]:
+    choices = msgspec.json.decode(event.removeprefix("data: "))["choices"]
+    return [delta for choice in choices for delta in _deltas_in(choice["delta"])]
 
 
 def _deltas_in(message: dict[str, Any]) -> list[Delta]:

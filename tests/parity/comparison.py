@@ -15,6 +15,7 @@ CUT = "arguments that are not valid JSON"
 ONLY_RIGHT_WHEN_WHOLE = {("mistral+none", "several calls"), ("mistral+none", "not parallel")}
 # SGLang's reasoning parser drops the bare JSON list that its own grammar forces.
 LOST_BY_SGLANG = {("cohere_command4", "required"), ("cohere_command4", "named")}
+CUT_CALL_AS_TEXT = ("gigachat4", "iquest_q1", "k2_horizon", "minicpm5", "zyphra_xml")
 
 
 def sglang_answer(reference: Reference) -> Answer:
@@ -23,6 +24,16 @@ def sglang_answer(reference: Reference) -> Answer:
     if (reference.family.name, reference.case.name) == ("mistral+none", "limit in second call"):
         return replace(reference.streamed.answer, text="")  # the same fault makes text of the cut call
     return reference.streamed.answer
+
+
+def corrected(answer: Answer, reference: Reference) -> Answer:
+    """Return SGLang's answer with what the model wrote in place of the parser's known faults."""
+    case = reference.case
+    if case.name == LITERAL_STRINGS.name or (reference.family.name, case.name) in LOST_BY_SGLANG:
+        return replace(answer, calls=case.calls, finish="tool_calls")
+    if case.calls and case.is_cut and reference.family.tool_parser in CUT_CALL_AS_TEXT:
+        return replace(answer, text=case.text)
+    return answer
 
 
 def assert_sglang_understood(reference: Reference) -> None:
@@ -52,6 +63,7 @@ def assert_same_answer(reply: Reply, reference: Reference, *, stream: bool = Tru
     whole = reference.whole.answer
     if not stream and not case.is_cut and (whole.calls or not case.is_forced):
         expected = whole
+    expected = corrected(expected, reference)
     if case.calls:
         actual = replace(actual, text=actual.text.strip())
         expected = replace(expected, text=expected.text.strip())

@@ -1,9 +1,11 @@
 """The gateway's streaming parsers agree with SGLang's parsers for whole texts, as far as a stream can.
 
+They differ in three corrections: a quoted call is text, text after a call is kept, and half a call is not text.
 A format that fails here must leave `STREAMED_FORMATS` or `FORMATS`.
 """
 
 import json
+import re
 from bisect import bisect_left
 from dataclasses import replace
 from functools import partial
@@ -11,7 +13,7 @@ from random import Random
 
 import pytest
 
-from infctl.domain.parsing.output import ParserOptions
+from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.partial_json import is_json
 from infctl.domain.parsing.reasoning import FORMATS
 from infctl.domain.parsing.tool_formats import STREAMED_FORMATS
@@ -63,15 +65,40 @@ def without_spaces(text):
     return "".join(text.split())
 
 
+def is_part_of(part, text):
+    """Tell whether `part` is what remains of `text` if characters are left out."""
+    rest = iter(without_spaces(text))
+    return all(character in rest for character in without_spaces(part))
+
+
+def without_quoted_calls(parser, text):
+    opening = STREAMED_FORMATS[parser].opening
+    return re.sub(
+        r"`((?:(?!\n\n)[^`])*)(`?)", lambda span: f"`{span[2]}" if span[1].startswith(opening) else span[0], text
+    )
+
+
 async def check_calls(engine, parser, text, random):
     options = ParserOptions(calls=parser, tools=TOOLS)
-    content, calls = await parse_in_sglang(engine, parser, text)
+    reader = OutputParser(options)
+    reader.feed(text)
+    unquote = partial(without_quoted_calls, parser) if reader.is_corrected else str
+    content, calls = await parse_in_sglang(engine, parser, unquote(text))
     whole = joined(await parse_in_gateway(engine, replace(options, whole_answer=True), [], text))
-    assert (without_spaces(whole["content"]), runnable(whole["calls"])) == (without_spaces(content), calls), text
     by_character = await parse_in_gateway(engine, options, text)
     streamed = joined(by_character)
     assert joined(await parse_in_gateway(engine, options, split(random, text))) == streamed, text
-    assert without_spaces(streamed["content"]) == without_spaces(content), text
+    if reader.is_corrected:
+        assert whole == streamed, text
+        assert is_part_of(streamed["content"], text), text
+        is_all_text = without_spaces(content) == without_spaces(unquote(text))  # SGLang's parser has raised
+        if reader.in_call and not reader.unread(is_cut=False):  # SGLang may return that call as text
+            assert not is_json(streamed["calls"][-1][1]), text
+        else:
+            assert is_all_text or is_part_of(content, streamed["content"]), text
+    else:
+        assert (without_spaces(whole["content"]), runnable(whole["calls"])) == (without_spaces(content), calls), text
+        assert without_spaces(streamed["content"]) == without_spaces(content), text
     streamed_calls = runnable(streamed["calls"])
     if streamed_calls == calls:
         return
@@ -80,7 +107,7 @@ async def check_calls(engine, parser, text, random):
     assert sent, text
     end = bisect_left(range(len(text)), len(sent), key=lambda end: len(finished_calls(by_character[:end])))
     beginning = text[: end - 1] + "]" if text[end - 1] == "," else text[:end]
-    assert (await parse_in_sglang(engine, parser, beginning))[1] == sent, text
+    assert (await parse_in_sglang(engine, parser, unquote(beginning)))[1] == sent, text
     assert all(call in streamed_calls for call in calls), text
     assert all(call in calls for call in streamed_calls[len(sent) :]), text
 

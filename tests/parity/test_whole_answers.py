@@ -15,7 +15,6 @@ from tests.support.clients.stream_client import until
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 
 FINAL_BRACKET = replace(ANSWER, name="final bracket", text=TEXT + " <")
-QUOTED_TAG = replace(ANSWER, name="quoted tag", text="Use the `<tool_call>` tag.")
 UNKNOWN_TOOL = replace(CALL, name="unknown tool", calls=(Call("sail", {"to": "north"}), SHELL))
 OTHER_PARSERS = [pytest.param(name, marks=pytest.mark.long) for name in ("qwen", "gpt-oss", "llama3", "deepseekv32")]
 
@@ -23,7 +22,7 @@ OTHER_PARSERS = [pytest.param(name, marks=pytest.mark.long) for name in ("qwen",
 @pytest.mark.parametrize("tool_parser", ["qwen3_coder", "glm47", *OTHER_PARSERS])
 async def test_odd_output_equals_sglangs_whole_answer(rig, tool_parser, subtests):
     engine = await rig.start(family_of(tool_parser))
-    for case in (FINAL_BRACKET, QUOTED_TAG, UNKNOWN_TOOL):
+    for case in (FINAL_BRACKET, UNKNOWN_TOOL):
         with subtests.test(case.name):
             reference = await rig.ask_sglang(engine, case)
             for api in APIS:
@@ -65,4 +64,4 @@ async def test_whole_answer_after_a_kill(rig):
     streamed = Chat()
     stream_id = reply.response.headers["x-infctl-request-id"]
     streamed.attach(await rig.stage.http.get(f"{rig.stage.cluster.url}/v1/streams/{stream_id}"))
-    assert_same_answer(await streamed.read_to_end(), reference)
+    assert (await streamed.read_to_end()).answer == reply.answer

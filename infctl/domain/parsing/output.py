@@ -78,6 +78,11 @@ class OutputParser:
         """Whether a call has ended with arguments that are not valid JSON."""
         return self._tracker is not None and self._tracker.has_broken_call
 
+    @property
+    def is_corrected(self) -> bool:
+        """Whether SGLang's parser for whole texts would misread the output so far."""
+        return self._calls is not None and self._calls.is_corrected
+
     def unread(self, *, is_cut: bool) -> str:
         """Return the tool-call text that only the engine can parse."""
         return self._calls.unread(is_cut=is_cut) if self._calls is not None else ""

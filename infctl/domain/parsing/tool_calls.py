@@ -2,6 +2,7 @@
 
 The result does not depend on chunking, so a migrated or re-read stream yields the same calls. Arguments get their last
 brace only when their call has ended properly, because clients run a call as soon as its arguments parse.
+Markup that begins a Markdown code span is quoted, and so is text, as is prose that follows a call.
 """
 
 import json
@@ -15,6 +16,11 @@ from infctl.domain.parsing.tool_formats import SPACE, ToolFormat
 
 # Markup is matched again for each token. This is several times the longest markers with a name of 64 characters.
 LONGEST_MARKUP = 512
+LONGEST_LINE = 2000  # characters in which backticks are counted; a paragraph is shorter
+_SINGLE_BACKTICK = re.compile(r"(?<!`)`(?!`)")
+_LAST_BACKTICK = re.compile(r"(?<![\w`])`\Z")  # one that follows a word closes a span
+_QUOTE_END = re.compile(r"`|(?<=\n)\n")
+_BEFORE_PROSE = r"""(?=[^\s<>\[\]{},;"])"""  # no markup continues with such a character
 
 
 def overlap(text: str, mark: str) -> int:
@@ -23,6 +29,12 @@ def overlap(text: str, mark: str) -> int:
         if text.endswith(mark[:size]):
             return size
     return 0
+
+
+def _opens_code_span(text: str) -> bool:
+    """Tell whether the text ends with a backtick that opens a code span."""
+    line = text.rpartition("\n")[2]
+    return bool(_LAST_BACKTICK.search(line)) and len(_SINGLE_BACKTICK.findall(line)) % 2 == 1
 
 
 @dataclass(slots=True)
@@ -51,18 +63,31 @@ class ToolCallParser:
     At the end, SGLang's parser for whole texts must read any `unread` text, and `merge` takes its result.
     """
 
-    __slots__ = ("_calls", "_form", "_gap", "_markup", "_names", "_state", "_syntaxes", "_text", "_value")
+    __slots__ = ("_calls", "_form", "_gap", "_markup", "_names", "_prose", "_state", "_syntaxes", "_text", "_value",
+                 "_was_corrected")  # fmt: skip
 
     def __init__(self, form: ToolFormat, names: Container[str]) -> None:
+        self._was_corrected = False
         self._form = form
         self._names = names
         self._syntaxes = form.syntaxes  # the first call leaves one
         self._text = ""  # not parsed yet
+        self._prose = ""  # the end of the text that was passed on
         self._gap = ""  # whitespace before the opening
-        self._markup: list[str] = []  # all text from the opening on
-        self._calls: list[_StreamedCall] = []
+        self._markup: list[str] = []  # all text from the last opening on
+        self._calls: list[_StreamedCall] = []  # in that markup
         self._value = JsonValue()
         self._state: Callable[[list[Delta]], bool] = self._at_start
+
+    @property
+    def is_corrected(self) -> bool:
+        """Whether SGLang would run a quoted call, drop text after a call, or misread a call that has not ended."""
+        return self._was_corrected or self._is_in_unfinished_call()
+
+    def _is_in_unfinished_call(self) -> bool:
+        """After a marker, the model has ended the call, and only its JSON goes on."""
+        has_marker = bool(self._syntaxes and self._syntaxes[0].marker)
+        return self._state == self._in_arguments and has_marker and not self._has_marker(self._calls[-1])
 
     def feed(self, text: str, out: list[Delta]) -> None:
         self._text += text
@@ -77,7 +102,7 @@ class ToolCallParser:
             return ""
         if self._state == self._in_arguments and is_cut and not self._has_marker(self._calls[-1]):
             return ""
-        return "".join(self._markup)
+        return "" if self._is_in_unfinished_call() else "".join(self._markup)
 
     def merge(self, text: str, calls: Sequence[tuple[str, str]], *, is_cut: bool) -> list[Delta]:
         """Take the content and the calls in the unread text, and return what the client lacks."""
@@ -119,6 +144,10 @@ class ToolCallParser:
             self._state = self._defer
         return False
 
+    def _pass_text(self, text: str, out: list[Delta]) -> None:
+        out.append(("text", text))
+        self._prose = (self._prose + text)[-LONGEST_LINE:]
+
     def _begin_markup(self) -> None:
         self._markup = [self._text]
         self._state = self._at_call
@@ -136,13 +165,27 @@ class ToolCallParser:
         start = text.find(opening) if opening else -1
         end = start if start >= 0 else len(text) - overlap(text, opening)
         content = text[:end].rstrip()
-        out.append(("text", content))
+        self._pass_text(content, out)
         if start < 0:
             self._text = text[len(content) :]
             return False
+        if len(content) == start and _opens_code_span(self._prose):
+            self._text = text[start:]
+            self._was_corrected = True
+            self._state = self._in_quote
+            return True
         self._gap = text[len(content) : start]
         self._text = text[start:]
         self._begin_markup()
+        return True
+
+    def _in_quote(self, out: list[Delta]) -> bool:
+        quote_end = _QUOTE_END.search(self._prose[-1] + self._text, 1)
+        end = quote_end.start() - 1 if quote_end else len(self._text)
+        self._pass_text(self._text[:end], out)
+        self._text = self._text[end:]
+        if quote_end:
+            self._state = self._in_text
         return True
 
     def _defer(self, out: list[Delta]) -> bool:
@@ -159,6 +202,16 @@ class ToolCallParser:
                 self._syntaxes = (syntax,)
                 self._text = self._text[match.end() :]
                 self._state = self._before_arguments
+                return True
+        if self._calls and self._form.opening:
+            ending = re.match(self._syntaxes[0].ending + _BEFORE_PROSE, self._text[:LONGEST_MARKUP])
+            if ending:
+                self._text = self._text[len(ending[0].rstrip()) :]
+                self._markup = []
+                self._calls = []
+                self._prose = ""
+                self._was_corrected = True
+                self._state = self._in_text
                 return True
         return self._wait()
 

@@ -5,6 +5,7 @@ for whole texts. For the others the table may give the opening marker, so that p
 """
 
 import hashlib
+import re
 from dataclasses import dataclass, replace
 
 from infctl.domain.tools.key import ToolKey
@@ -107,7 +108,7 @@ LINEAR = frozenset({"qwen", "qwen25", "hermes", "mistral", "deepseekv3", "deepse
 So does that of `llama3`, but it also streams calls in single quotes, which ours does not.
 """
 
-GLM_PARSERS = ("glm47", "flint")
+_GLM_PARSERS = ("glm47", "flint")
 _OPENINGS = {
     "<tool_call>": ("qwen3_coder", "qwen4", "glm", "glm45", "glm47", "flint", "mimo", "nanbeige", "step3p5"),
     "<iquest_tool_call>": ("iquest_q1",),
@@ -116,6 +117,14 @@ _OPENINGS = {
     "<|tool_call_start|>": ("lfm2",),
 }
 _ENGINE_FORMATS = {name: ToolFormat(opening) for opening, names in _OPENINGS.items() for name in names}
+_CALL_TAG = re.compile(r"<function=|<(?:\w+:)?invoke name=")
+_END_TAG = re.compile(r"</function>|</(?:\w+:)?(?:invoke|tool_call)>")
+
+
+def has_unfinished_call(text: str, count: int) -> bool:
+    """Tell whether the last of the `count` calls that a parser has found in the text lacks its closing tags."""
+    _, *calls = _CALL_TAG.split(text)
+    return 0 < count == len(calls) and not _END_TAG.search(calls[-1])
 
 
 def current_name(parser: str) -> str:
@@ -125,7 +134,7 @@ def current_name(parser: str) -> str:
 
 def remote_name(parser: str) -> str:
     """Return the parser to ask a worker for. `/parse_function_call` crashes with three, whose formats others read."""
-    return {**dict.fromkeys(GLM_PARSERS, "ling3"), "qwen4": "qwen3_coder"}.get(parser) or current_name(parser)
+    return {**dict.fromkeys(_GLM_PARSERS, "ling3"), "qwen4": "qwen3_coder"}.get(parser) or current_name(parser)
 
 
 def format_of(parser: str) -> ToolFormat:

@@ -24,6 +24,11 @@ def read(text: str, **parsing: object) -> tuple[str, str, list[tuple[str, str]]]
     [
         ("qwen25", f"So.\n{TAGGED}\n", "So.", [("look", '{"a": 1}')]),
         ("qwen", f"`<tool_call>{GOOD}</tool_call>`", f"`<tool_call>{GOOD}</tool_call>`", []),
+        ("hermes", f"Not `{TAGGED}` but{TAGGED}", f"Not `{TAGGED}` but", [("look", '{"a": 1}')]),
+        ("hermes", f"It`s `ls`{TAGGED}", "It`s `ls`", [("look", '{"a": 1}')]),
+        ("hermes", f"Run `ls .`{TAGGED}", "Run `ls .`", [("look", '{"a": 1}')]),
+        ("hermes", f"A `<tool_call>\n\n{TAGGED}", "A `<tool_call>\n", [("look", '{"a": 1}')]),
+        ("qwen", f"{TAGGED} And\n{TAGGED} done.", " And done.", [("look", '{"a": 1}')] * 2),
         ("qwen", "a < b <tool", "a < b <tool", []),
         ("llama3", GOOD.replace("arguments", "parameters"), "", [("look", '{"a": 1}')]),
         ("llama3", f"{GOOD}; {GOOD}", "", [("look", '{"a": 1}')] * 2),
@@ -37,7 +42,7 @@ def test_content_and_calls_are_parsed(parser, text, content, calls):
 @pytest.mark.parametrize(
     ("text", "streamed"),
     [
-        (TAGGED + " Done.", [("look", '{"a": 1}')]),
+        (TAGGED + "</tool_call>", [("look", '{"a": 1}')]),
         (TAGGED[:-3], [("look", '{"a": 1')]),
         (TAGGED.replace("}}", "}"), [("look", '{"a": 1')]),
         (TAGGED.replace("look", "fly") + TAGGED, []),

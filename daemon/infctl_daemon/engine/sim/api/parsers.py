@@ -7,12 +7,13 @@ import json
 import re
 from typing import Any
 
+from infctl.domain.parsing.partial_json import is_json
 from infctl.domain.parsing.tool_formats import current_name
 from infctl_daemon.engine.sim.api.schema import Malformed
 
 _TAGGED = re.compile(r"<tool_call>\n(.*?)\n</tool_call>", re.DOTALL)
 _FUNCTION = re.compile(r"<function=([^>]*)>(.*?)(?:</function>|$)", re.DOTALL)
-_PARAMETER = re.compile(r"<parameter=([^>]*)>\n?(.*?)\n?</parameter>", re.DOTALL)
+_PARAMETER = re.compile(r"<parameter=([^>]*)>\n?(.*?)\n?(?:</parameter>|\Z)", re.DOTALL)
 
 
 class RemovedParser(Exception):
@@ -56,12 +57,18 @@ def _parse_qwen_coder_calls(text: str, tools: dict[str, Any]) -> list[dict[str, 
     calls = []
     for number, (name, inside) in enumerate(_FUNCTION.findall(text)):
         properties = ((tools.get(name) or {}).get("parameters") or {}).get("properties") or {}
-        values = {
-            key: value if (properties.get(key) or {}).get("type", "string") == "string" else json.loads(value)
-            for key, value in _PARAMETER.findall(inside)
-        }
+        values = {key: _convert(value, properties.get(key) or {}) for key, value in _PARAMETER.findall(inside)}
         calls.append(_call(number, name, values))
     return calls
+
+
+def _convert(text: str, schema: dict[str, Any]) -> Any:
+    """As in SGLang, the word `null` is null even for a string. The plugin corrects that."""
+    if text.lower() == "null":
+        return None
+    types = schema.get("type", "string")
+    is_string = "string" in types if isinstance(types, list) else types == "string"
+    return json.loads(text) if not is_string and is_json(text) else text
 
 
 def _call(index: int, name: str, arguments: Any) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from aiohttp import web
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import FORMATS, opened_by, reasons_first
 from infctl.domain.parsing.tool_choice import schema_of_calls
+from infctl.domain.parsing.tool_formats import has_unfinished_call
 from infctl.domain.parsing.tool_schema import parameters_of
 from infctl_daemon.engine.sim.api.frames import Answer, as_chunk
 from infctl_daemon.engine.sim.api.parsers import parse_function_call
@@ -18,6 +19,7 @@ from infctl_daemon.engine.sim.api.text import BadRequest, chat_ids
 from infctl_engine.frames import parse_in_slices
 from infctl_engine.protocol import OPTIONS_FIELD, PROMPT_PREFIX, Delta, Options, Rendered, RenderRequest, WireFrame
 from infctl_engine.token_feed import Finish, TokenFeed
+from infctl_engine.tool_values import restore_calls
 
 _PROMPT_END = 32  # tokens that show whether the prompt opens the reasoning
 
@@ -159,5 +161,9 @@ class _Parser:
             body = {"text": rest, "tool_call_parser": self._options.calls, "tools": self._options.tools}
             parsed = parse_function_call(body)
             calls = [(call["name"], call["parameters"]) for call in parsed["calls"]]
+            schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._options.tools}
+            calls = restore_calls(calls, rest, schemas)
+            if has_unfinished_call(rest, len(calls)):
+                calls[-1] = (calls[-1][0], "{")
             deltas += self._output.merge(parsed["normal_text"], calls, is_cut=False)
         return deltas + self._output.finish(is_cut=False)

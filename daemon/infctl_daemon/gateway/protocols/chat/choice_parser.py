@@ -13,7 +13,7 @@ from infctl.domain.parsing.tool_formats import call_id
 from infctl.domain.tools.key import ToolKey
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall, parse_remotely
 from infctl_daemon.gateway.request.generation import GenerationJob
-from infctl_engine.protocol import whole_deltas
+from infctl_engine.protocol import streamed_deltas, whole_deltas
 
 
 class ReasoningTokenCounter:
@@ -87,10 +87,20 @@ class ChoiceParser:
             return self._output.feed(text)
         if end is not None or self._position:
             return self._output.take(self._job.deltas_between(self._position, end))
-        deltas = whole_deltas(self._job.deltas)  # nothing was streamed
+        deltas = self._deltas_of_whole_answer()  # nothing was streamed
         if any(kind == "call" for kind, _ in deltas):
             return self._output.track(deltas)
         return self._output.take(deltas)  # after a cut, or with the plugin of 0.3.0, calls are still in the text
+
+    def _deltas_of_whole_answer(self) -> list[Delta]:
+        """Return what SGLang's parsers for whole texts found, unless the gateway's parser corrects them."""
+        if self._options.tools and not self._options.engine_calls:
+            streamed = streamed_deltas(self._job.deltas)
+            trial = OutputParser(self._options)
+            trial.take(merge_deltas(streamed))
+            if trial.is_corrected:
+                return streamed
+        return whole_deltas(self._job.deltas)
 
     def _count(self, ids: Sequence[int], deltas: list[Delta]) -> None:
         self._position += len(ids)
@@ -102,7 +112,8 @@ class ChoiceParser:
         """Parse the remaining output. Any result must be awaited before `last` is complete, and raises ClientError."""
         self.last = self._parse(text, None) + self._output.flush()
         has_calls = any(kind == "call" for kind, _ in self.last)
-        if has_calls and self._options.whole_answer and not self._position and self._output.unread(is_cut=is_cut):
+        is_unsent = self._options.whole_answer and not self._position
+        if has_calls and is_unsent and not self._output.is_corrected and self._output.unread(is_cut=is_cut):
             # The client has none of these calls yet, so SGLang may still reject them.
             self._output = OutputParser(self._options, defers_calls=True)
             self.last = self._parse(text, None) + self._output.flush()

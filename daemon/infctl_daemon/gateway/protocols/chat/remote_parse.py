@@ -4,7 +4,6 @@ SGLang's routes for that know neither the prompt nor how the output ended. Outpu
 """
 
 import asyncio
-import json
 import re
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -15,10 +14,11 @@ from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import reasoning_format
 from infctl.domain.parsing.tool_choice import read_forced_calls
-from infctl.domain.parsing.tool_formats import GLM_PARSERS, format_of, remote_name
+from infctl.domain.parsing.tool_formats import format_of, has_unfinished_call, remote_name
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
+from infctl_engine.tool_values import restore_calls
 
 PARSER_RAISED = 500  # the status of a worker's answer; any other worker would give the same
 PARSE_TIMEOUT = 5.0  # seconds for each of at most two calls
@@ -27,7 +27,6 @@ PARSE_TIMEOUT = 5.0  # seconds for each of at most two calls
 MAX_ARGUMENTS = 12
 MAX_OPENINGS = 200
 _ARGUMENT = re.compile(r"[a-zA-Z]\w*=")
-_GLM_ARGUMENT = re.compile(r"<arg_key>([^<]*)</arg_key>\s*<arg_value>(.*)", re.DOTALL)
 WorkerCall = Callable[[str, dict[str, Any]], Awaitable[WorkerResponse]]
 """POSTs a body to a path on any worker of the request's model."""
 
@@ -95,23 +94,13 @@ async def _parse_calls(
         if is_json_format and (is_cut or isinstance(error, _ParserRaised)):
             return text, []
         raise
-    if options.calls in GLM_PARSERS:
-        _restore_glm_strings(parsed.calls, text)
-    if is_cut and parsed.calls and not is_json_format:
-        parsed.calls[-1].parameters = ""  # the parser may have closed them
-    return parsed.normal_text or "", [(call.name, call.parameters) for call in parsed.calls if call.name]
-
-
-def _restore_glm_strings(calls: list[_Call], text: str) -> None:
-    """Put string arguments back as the model wrote them: the parser that stands in for GLM's reads 3.10 as 3.1."""
-    blocks = iter(text.split("<tool_call>")[1:])
-    for call in calls:
-        block = next((block for block in blocks if block.partition("<")[0].strip() == call.name), "")
-        arguments = json.loads(call.parameters)
-        for piece in block.split("</arg_value>"):
-            if (match := _GLM_ARGUMENT.search(piece)) and isinstance(arguments.get(match[1]), str):
-                arguments[match[1]] = match[2]
-        call.parameters = json.dumps(arguments, ensure_ascii=False)
+    calls = [(call.name, call.parameters) for call in parsed.calls if call.name]
+    if not is_json_format:
+        schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in options.tools}
+        calls = restore_calls(calls, text, schemas)
+        if calls and (is_cut or has_unfinished_call(text, len(calls))):
+            calls[-1] = (calls[-1][0], "{")  # the parser may have closed them
+    return parsed.normal_text or "", calls
 
 
 def _is_safe_to_parse(text: str, parser: str) -> bool:
