@@ -1,12 +1,14 @@
 """The chats of the parity drill, and the rules by which two answers to one of them agree.
 
 Invariant: tokens that differ count as rounding only if the model was measured to rate both about equally. Equal tokens
-must give equal answers, apart from call ids, outer whitespace, JSON formatting and a call that the token limit cut.
+must give equal answers, apart from call ids, outer whitespace, JSON formatting, a call that the token limit cut, and
+what the engine plugin corrects.
 """
 
 import json
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from infctl.domain.drill.verdict import Check, skipped_check
@@ -14,6 +16,8 @@ from infctl.domain.drill.verdict import Check, skipped_check
 NEAR_TIE = 0.5  # in log probability: two steps of bfloat16 for logits between 32 and 64
 EXCERPT_CHARACTERS = 40  # on each side of a difference
 ENGINE_CHECK = "comparison with the engine's own chat route"
+_CODE_SPAN = re.compile(r"`[^`]+`")
+_TAG = re.compile(r"<[^<>]+>")
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +121,10 @@ def compare(name: str, expected: Answer, actual: Answer, logprobs: Mapping[int, 
     if tokens != len(expected.output_ids):
         return Check(name, False, f"it ends after {tokens} tokens, expected {len(expected.output_ids)}")
     if differences := _differences(expected, actual):
+        if _leaves_call_open(expected, actual):  # without the text, that cannot be told from a lost end
+            return skipped_check(name, "the gateway finds that the model ended inside a call")
+        if not _differences(_corrected(expected, actual), actual):
+            return Check(name, True, f"corrected: SGLang misreads the same {tokens} tokens", differences)
         return Check(name, False, f"the same {tokens} tokens are parsed differently", differences)
     parts = {"reasoning": actual.reasoning.strip(), "text": actual.content.strip(), "tool calls": actual.calls}
     present = ", ".join(part for part, value in parts.items() if value) or "no text"
@@ -144,11 +152,67 @@ def _judge_divergence(
     return Check(name, True, f"{rounding}; parsing was not compared")
 
 
+def _ends_in_open_call(answer: Answer) -> bool:
+    return bool(answer.calls) and _canonical_json(answer.calls[-1].arguments) is None
+
+
+def _leaves_call_open(expected: Answer, actual: Answer) -> bool:
+    """Tell whether the answers differ only in a last call, which the model has ended halfway."""
+    if actual.finish_reason != "stop" or not _ends_in_open_call(actual):
+        return False
+    cut = replace(actual, finish_reason="length")
+    return not _differences(_corrected(replace(expected, finish_reason="length"), cut), cut)
+
+
+def _corrected(expected: Answer, actual: Answer) -> Answer:
+    """Return SGLang's answer with those corrections of the plugin for which the two answers hold the evidence."""
+    quoted = "".join(_CODE_SPAN.findall(actual.content))
+    has_quoted_call = bool(_TAG.search(quoted)) and str(_WEATHER["name"]) in quoted
+    names = {_WEATHER["name"], *(call.name for call in actual.calls)}
+    calls = [call for call in expected.calls if call.name in names]
+    if has_quoted_call:
+        calls = calls[: len(actual.calls)]
+    for position, (call, actual_call) in enumerate(zip(calls, actual.calls, strict=False)):
+        if _has_converted_city(call, actual_call):
+            calls[position] = actual_call
+    known = set(map(_normalize, calls))
+    lost_calls = [call for call in actual.calls[len(calls) :] if _canonical_json(call.arguments)]
+    calls += [call for call in lost_calls if _normalize(call) not in known]
+
+    content = expected.content.strip()
+    actual_content = actual.content.strip()
+    has_lost_text = actual_content.startswith(content) and not _TAG.search(
+        _CODE_SPAN.sub("", actual_content)[len(_CODE_SPAN.sub("", content)) :]
+    )
+    has_markup_of_cut_call = (
+        (actual.finish_reason == "length" or _ends_in_open_call(actual))
+        and content.startswith(actual_content)
+        and content[len(actual_content) :].lstrip().startswith("<")
+    )
+    if has_quoted_call or has_lost_text or has_markup_of_cut_call:
+        content = actual_content
+    finish_reason = expected.finish_reason
+    if finish_reason != "length" and bool(calls) != bool(expected.calls):
+        finish_reason = "tool_calls" if calls else "stop"
+    return replace(expected, content=content, calls=calls, finish_reason=finish_reason)
+
+
+def _has_converted_city(call: ToolCall, actual: ToolCall) -> bool:
+    """Tell whether SGLang has only taken the string parameter `city` for a literal."""
+    try:
+        arguments = json.loads(actual.arguments)
+        word = arguments["city"].strip().lower()
+        literal = None if word in ("none", "nil", "null") else json.loads(arguments["city"])
+    except ValueError, TypeError, KeyError, AttributeError:
+        return False
+    return _normalize(call) == _normalize(replace(actual, arguments=json.dumps(arguments | {"city": literal})))
+
+
 def _differences(expected: Answer, actual: Answer) -> tuple[str, ...]:
     """Describe each part of the message that differs."""
     expected_calls = [_normalize(call) for call in expected.calls]
     actual_calls = [_normalize(call) for call in actual.calls]
-    if actual.finish_reason == "length" and actual.calls and _canonical_json(actual.calls[-1].arguments) is None:
+    if actual.finish_reason == "length" and _ends_in_open_call(actual):
         # The gateway streams a cut call as far as it got. SGLang may close it, hold some back or leave it out.
         actual_calls.pop()
         if len(expected_calls) == len(actual.calls):

@@ -6,15 +6,15 @@ import pytest
 
 from infctl.domain.drill.parity import Answer, ToolCall, compare
 
-CALL = ToolCall("look", '{"city": "Zürich", "days": 1}')
-CUT_CALL = ToolCall("look", '{"city": "Zü')
+CALL = ToolCall("get_weather", '{"city": "Zürich", "days": 1}')
+CUT_CALL = ToolCall("get_weather", '{"city": "Zü')
 EXPECTED = Answer([1, 2], [10, 11, 12], "tool_calls", content="Yes.", reasoning="Hm.", calls=[CALL])
 DIVERGED = replace(EXPECTED, output_ids=[10, 21, 22], content="No.")
 TIE = {11: -1.0, 21: -1.125, 30: -9.0}
 
 
 def test_whitespace_and_json_formatting_are_no_fault():
-    call = ToolCall("look", '{"days":1,"city":"Z\\u00fcrich"}')
+    call = ToolCall("get_weather", '{"days":1,"city":"Z\\u00fcrich"}')
     actual = replace(EXPECTED, content="\n\nYes.", reasoning="Hm.\n", calls=[call])
     check = compare("chat", EXPECTED, actual, {}, exact=True)
     assert check.holds and check.seen == "equal, 3 tokens (reasoning, text, tool calls)"
@@ -30,9 +30,12 @@ def test_whitespace_and_json_formatting_are_no_fault():
         ({"content": "</think>Yes."}, "parsed differently"),
         ({"finish_reason": "stop"}, "parsed differently"),
         ({"calls": []}, "parsed differently"),
+        ({"calls": [CALL, CALL]}, "parsed differently"),
+        ({"content": "Yes.</tool_call>"}, "parsed differently"),
+        ({"calls": [ToolCall("get_weather", '{"city": "Zürich", "days": "1"}')]}, "parsed differently"),
         ({"calls": [CUT_CALL]}, "parsed differently"),
         ({"calls": [replace(CALL, name="see")]}, "parsed differently"),
-        ({"calls": [ToolCall("look", '{"city": "Zürich", "days": true}')]}, "parsed differently"),
+        ({"calls": [ToolCall("get_weather", '{"city": "Zürich", "days": true}')]}, "parsed differently"),
     ],
 )
 def test_a_difference_is_a_fault(changes, finding):
@@ -57,6 +60,34 @@ def test_only_a_near_tie_is_rounding(logprobs, finding):
     assert check.holds == (finding == "rounding")
 
 
+@pytest.mark.parametrize(
+    ("sglang", "gateway"),
+    [
+        (
+            {"calls": [ToolCall("get_weather", '{"city": null}')]},
+            {"calls": [ToolCall("get_weather", '{"city": "NULL"}')]},
+        ),
+        ({}, {"content": "Yes. <"}),
+        ({"calls": [], "finish_reason": "stop"}, {}),
+        ({"calls": [ToolCall("sail", "{}"), CALL]}, {}),
+        ({}, {"content": "Yes. `<tool_call>get_weather</tool_call>`", "calls": [], "finish_reason": "stop"}),
+        (
+            {"content": "Yes.<call>get_weather", "calls": [], "finish_reason": "length"},
+            {"calls": [CUT_CALL], "finish_reason": "length"},
+        ),
+    ],
+)
+def test_a_correction_of_the_plugin_is_no_fault(sglang, gateway):
+    check = compare("chat", replace(EXPECTED, **sglang), replace(EXPECTED, **gateway), {}, exact=True)
+    assert check.holds and check.seen.startswith("corrected")
+
+
+def test_a_call_that_the_model_ends_halfway_is_not_compared():
+    actual = replace(EXPECTED, calls=[CUT_CALL], finish_reason="stop")
+    assert compare("chat", EXPECTED, actual, {}, exact=True).skipped
+    assert not compare("chat", EXPECTED, replace(actual, reasoning=""), {}, exact=True).holds
+
+
 def test_a_deterministic_group_may_not_round():
     assert not compare("chat", EXPECTED, DIVERGED, TIE, exact=True).holds
 
@@ -71,8 +102,8 @@ def test_rounding_before_a_migration_proves_nothing(migrated_at, skipped):
     [
         ([CALL], [CALL, CUT_CALL], True),
         ([CALL, CUT_CALL], [CALL], True),
-        ([ToolCall("look", "{}")], [CUT_CALL], True),
-        ([CUT_CALL], [ToolCall("look", '{"city": "Zü"}')], False),
+        ([ToolCall("get_weather", "{}")], [CUT_CALL], True),
+        ([CUT_CALL], [ToolCall("get_weather", '{"city": "Zü"}')], False),
         ([CALL, CUT_CALL], [CUT_CALL], False),
     ],
 )
