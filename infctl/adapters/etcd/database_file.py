@@ -77,7 +77,7 @@ class Database:
     def read(self, prefixes: tuple[str, ...]) -> dict[str, bytes]:
         """Return the current values of the keys with these prefixes."""
         buckets = {bucket.key: bucket for bucket in self._walk(self._read_page(self._meta.root))}
-        values = {}
+        values: dict[str, bytes] = {}
         for entry in self._list_entries(buckets[_REVISIONS]) if _REVISIONS in buckets else ():
             key, value = _decode_revision(entry)
             if entry.key[17:] == _TOMBSTONE:
