@@ -15,6 +15,7 @@ CUT = "arguments that are not valid JSON"
 ONLY_RIGHT_WHEN_WHOLE = {("mistral+none", "several calls"), ("mistral+none", "not parallel")}
 # SGLang's reasoning parser drops the bare JSON list that its own grammar forces.
 LOST_BY_SGLANG = {("cohere_command4", "required"), ("cohere_command4", "named")}
+READ_BY_BLOCK = ("apertus2509", "dots", "lfm2", "pythonic")  # a cut leaves the first call of the block open
 CUT_CALL_AS_TEXT = ("gigachat4", "iquest_q1", "k2_horizon", "minicpm5", "zyphra_xml")
 
 
@@ -33,6 +34,8 @@ def corrected(answer: Answer, reference: Reference) -> Answer:
         return replace(answer, calls=case.calls, finish="tool_calls")
     if case.calls and case.is_cut and reference.family.tool_parser in CUT_CALL_AS_TEXT:
         return replace(answer, text=case.text)
+    if case.is_cut and reference.family.tool_parser == "cohere_command4":  # it loses the calls before the cut one
+        return replace(answer, calls=case.calls[:-1])
     return answer
 
 
@@ -70,11 +73,11 @@ def assert_same_answer(reply: Reply, reference: Reference, *, stream: bool = Tru
     if case.fields.get("parallel_tool_calls") is False:
         expected = replace(expected, calls=expected.calls[:1])
     if case.calls and case.is_cut:
-        complete_count = len(case.calls) - 1
+        complete_count = 0 if reference.family.tool_parser in READ_BY_BLOCK else len(case.calls) - 1
         calls = expected.calls[:complete_count]
         is_announced = max(len(expected.calls), len(actual.calls)) > complete_count
         if is_announced and (stream or isinstance(reply, Responses)):
-            calls += (Call(case.calls[-1].name, CUT),)
+            calls += (Call(case.calls[complete_count].name, CUT),)
         expected = replace(expected, calls=calls, finish="length" if case.limit_after else "stop")
         actual = replace(actual, calls=tuple(map(_mark_if_cut, actual.calls)))
     assert actual == expected
