@@ -31,7 +31,7 @@ _HARMLESS = re.compile(
 )
 # Likewise for variables: these choose devices, networks, threads, folders and timers, and often differ between hosts.
 _HARMLESS_VARIABLE = re.compile(
-    r"(NCCL|GLOO|UCX|NVSHMEM|MC|MOONCAKE|OMP|HF|OTEL|INFCTL|SGLANG_(LOG|DISAGG|DISAGGREGATION|CPU_OMP))_.*"
+    r"(NCCL|GLOO|UCX|NVSHMEM|MC|MOONCAKE|OMP|HF|OTEL|INFCTL|SGLANG_(LOG|HICACHE|DISAGG|DISAGGREGATION|CPU_OMP))_.*"
     r"|.*_(VISIBLE_DEVICES|IP|PORT|(?i:proxy)|TIMEOUT|NUM_THREADS|CACHE_DIR|PROFILER_DIR|ALLOC_CONF)"
     r"|TMPDIR|HOME|XDG_CACHE_HOME|TZ"
 )
@@ -54,6 +54,12 @@ def why_not(spec: GroupSpec, features: Sequence[str]) -> str:
     return next((f"spec.engineArgs has {flag}" for flag in _CONFLICTS if flag in group_flags), "")
 
 
+def list_kv_variables(spec: GroupSpec, inherited: Mapping[str, str]) -> list[str]:
+    """Return each NAME=VALUE that may change how the engine computes KV."""
+    env = {name: value for name, value in inherited.items() if _ENGINE_VARIABLE.fullmatch(name)} | spec.env
+    return sorted(f"{name}={value}" for name, value in env.items() if not _HARMLESS_VARIABLE.fullmatch(name))
+
+
 def identity(spec: GroupSpec, version: Version, contents: Sequence[str], inherited: Mapping[str, str]) -> str:
     """Digest what a launch's KV depends on.
 
@@ -67,9 +73,7 @@ def identity(spec: GroupSpec, version: Version, contents: Sequence[str], inherit
             flags[-1].append(argument)
     kv_flags = sorted((flag for flag in flags if not _HARMLESS.fullmatch(flag[0])), key=lambda flag: flag[0])
     layout = spec.tp, spec.pp, spec.ep, spec.context_length, spec.deterministic
-    env = {name: value for name, value in inherited.items() if _ENGINE_VARIABLE.fullmatch(name)} | spec.env
-    kv_env = sorted(variable for variable in env.items() if not _HARMLESS_VARIABLE.fullmatch(variable[0]))
-    inputs = [spec.engine, version, contents, layout, kv_flags, kv_env]
+    inputs = [spec.engine, version, contents, layout, kv_flags, list_kv_variables(spec, inherited)]
     return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:32]
 
 

@@ -114,7 +114,7 @@ def shares_kv(settings: Settings) -> bool:
 
 
 def cache_salt(settings: Settings, contents: Sequence[str]) -> str:
-    """Digest everything that the engine's KV depends on. `contents` are the digests of its weights and adapters."""
+    """Digest everything that the engine's KV depends on. `contents` has its weights, adapters and variables."""
     shaping = {name: value for name, value in settings.items() if _SHAPES_KV.search(name)}
     # 0.5.23 describes the stored objects per rank; what matters in that description follows from the other settings.
     shaping.pop("hicache_object_layout", None)

@@ -260,7 +260,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
                 if version and has_all_ranks(launch):
                     hosts.publish_state(self._context, launch, hosts.LOADED)
                     all_hosts_loaded = not hosts.describe_pending(self._context, launch)
-                    if all_hosts_loaded and await learn_settings(launch, SETTINGS_TIMEOUT):
+                    if all_hosts_loaded and await learn_settings(launch, self._context.inherited_env, SETTINGS_TIMEOUT):
                         await self._finish_load(launch, special_tokens)
                         return
             await asyncio.sleep(READY_POLL)

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ import msgspec
 from infctl.domain.engine import settings as engine_settings
 from infctl.domain.engine.flags import value_of, values_of
 from infctl.domain.errors import NotReady, Rejected
-from infctl_daemon.engine import digests, identity
+from infctl_daemon.engine import digests, identity, kv_store
 from infctl_daemon.engine.client import Parsers
 from infctl_daemon.node.launch.state import Launch
 
@@ -42,7 +42,7 @@ async def learn_version(launch: Launch) -> None:
             await asyncio.sleep(RETRY_DELAY)
 
 
-async def learn_settings(launch: Launch, timeout: float) -> bool:
+async def learn_settings(launch: Launch, inherited_env: Mapping[str, str], timeout: float) -> bool:
     """Set the launch's limits, routes and cache salt. Return False if the engine did not answer within `timeout`.
 
     An engine that answers with an error can still serve: its limit is then 0, which means that of config.json.
@@ -59,7 +59,8 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
             scales = str(settings.get("quantization_param_path") or "")
             reading = asyncio.to_thread(loaded_contents, launch, scales, launch.started)
             contents = await asyncio.wait_for(reading, max(timeout, 60.0))
-            launch.engine.cache_salt = engine_settings.cache_salt(settings, contents)
+            variables = kv_store.list_kv_variables(launch.spec, inherited_env)
+            launch.engine.cache_salt = engine_settings.cache_salt(settings, [*contents, *variables])
     except NotReady, TimeoutError:
         return False
     launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)

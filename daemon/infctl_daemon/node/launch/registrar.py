@@ -150,7 +150,7 @@ class Registrar:
         """
         event = await self._write_endpoint(launch, generation, state, draining)
         if isinstance(event, ev.EndpointPublished) and launch.token_limit is None and state == "ready":
-            await engine_info.learn_settings(launch, SETTINGS_TIMEOUT)
+            await engine_info.learn_settings(launch, self._context.inherited_env, SETTINGS_TIMEOUT)
             if not launch.ending:
                 await lifecycle.record(self._context, launch)
                 return await self._write_endpoint(launch, generation, state, draining)

@@ -12,6 +12,7 @@ from infctl.domain.errors import NotReady
 from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.client import Parsers
 from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.node.launch import engine_info
 from infctl_daemon.node.launch import engine_info as module
 from infctl_daemon.node.launch.endpoint import build_record
 from infctl_daemon.node.launch.engine_info import adapters_of, learn_parsers, learn_settings, learn_version
@@ -109,6 +110,24 @@ async def test_deterministic_needs_engine_version(
     assert (endpoint.engine_version, endpoint.deterministic) == (version, exact)
 
 
+async def test_shared_storage_is_split_by_variables_that_may_change_kv(monkeypatch):
+    monkeypatch.setattr(engine_info, "loaded_contents", lambda *_: ["weights"])
+
+    async def learn_salt(env, inherited):
+        launch = make_launch()
+        launch.spec = msgspec.structs.replace(launch.spec, env=env, engine_plugin=False)
+        launch.model = None
+        launch.started = 0.0
+        launch.engine.settings = AsyncMock(return_value={"hicache_storage_backend": "file"})
+        assert await learn_settings(launch, inherited, 1.0)
+        return launch.engine.cache_salt
+
+    plain = await learn_salt({}, {})
+    assert await learn_salt({"NCCL_DEBUG": "INFO"}, {"EDITOR": "vi"}) == plain
+    assert await learn_salt({"SGLANG_USE_AITER": "1"}, {}) != plain
+    assert await learn_salt({}, {"SGLANG_USE_AITER": "1"}) != plain
+
+
 async def test_unreadable_settings_share_no_kv() -> None:
     async def settings(timeout: float) -> dict[str, Any]:
         return {}
@@ -118,5 +137,5 @@ async def test_unreadable_settings_share_no_kv() -> None:
     launch.model = None
     launch.engine.settings = settings
     launch.engine.client_routes = AsyncMock(return_value=[])
-    assert await learn_settings(launch, 1.0)
+    assert await learn_settings(launch, {}, 1.0)
     assert (launch.token_limit, launch.engine.cache_salt) == (0, "a-1")
