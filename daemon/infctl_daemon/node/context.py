@@ -13,12 +13,13 @@ from infctl.adapters.migrating_store import MigratingStore
 from infctl.adapters.request_store_finder import RequestStoreFinder
 from infctl.domain.engine.cores import Share
 from infctl.domain.engine.hub import Repo
+from infctl.domain.errors import NotFound
 from infctl.domain.model import Limits
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.cluster import PoolSpec, StreamRecord
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.cluster.events import EventWriter
 from infctl_daemon.node.cluster.rank_keys import RankKeys
@@ -144,6 +145,12 @@ class NodeContext:
     def should_suspend_kills(self) -> bool:
         """Check whether at least half of four or more groups look bad, which points to the probe or the host (R6)."""
         return len(self.stalled) >= 4 and 2 * sum(self.stalled.values()) >= len(self.stalled)
+
+    async def read_pool(self, name: str) -> PoolSpec:
+        """Read a pool that this node may not be watching. Raises NotFound, BadRecord or StoreError."""
+        if (kv := await self.store.get(self.keys.pool_spec(name))) is None:
+            raise NotFound(f"pool/{name} not found")
+        return decode(PoolSpec, kv.value)
 
     async def find_request_store(self) -> RequestStore:
         """Return the store that has the records of streams. Raises StoreError."""

@@ -88,7 +88,7 @@ class ModelTasks:
     async def _fetch(self, task: ModelTask) -> None:
         context = self._context
         if task.pool:
-            for spec in pulls.list_templates(await pulls.read_pool(context, task.pool), self._labels):
+            for spec in pulls.list_templates(await context.read_pool(task.pool), self._labels):
                 await pulls.pull(context, spec, lambda _: None)
         else:
             repo = _parse(task.model)

@@ -20,7 +20,6 @@ from infctl.domain.model import KV_MEMORY_PATH
 from infctl.store.codec import BadRecord
 from infctl.store.records.kv_store import KvStore, folder_of
 from infctl_daemon.node.context import NodeContext
-from infctl_daemon.node.launch.pulls import read_pool
 from infctl_daemon.proc.state_file import write_durably
 
 log = structlog.get_logger()
@@ -90,7 +89,7 @@ async def _keep_tidy(context: NodeContext, kind: str) -> None:
 async def _find_store(context: NodeContext, mark: _Mark) -> KvStore | None:
     """Return the store that still needs the folder, as it does between two launches. Raises StoreError or BadRecord."""
     try:
-        store = (context.cluster.pools.get(mark.pool) or await read_pool(context, mark.pool)).kv_store
+        store = (context.cluster.pools.get(mark.pool) or await context.read_pool(mark.pool)).kv_store
     except NotFound:
         return None
     if store is None or folder_of(store.path, context.keys.cluster, mark.pool) != mark.folder:

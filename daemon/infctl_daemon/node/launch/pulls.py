@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from infctl.domain.backoff import backoff
 from infctl.domain.errors import NotFound, StoreError
 from infctl.domain.operations.planner.spec import needs_pull
-from infctl.store.codec import BadRecord, decode
+from infctl.store.codec import BadRecord
 from infctl.store.records.cluster import GroupSpec, PoolSpec
 from infctl.store.records.images import PullStatus
 from infctl.store.spec_hash import launch_hash, template_hash
@@ -36,13 +36,6 @@ async def pull(context: NodeContext, spec: GroupSpec, show: Callable[[str], None
         await context.images.fetch(spec)
     await check_engine(context, spec, lambda _: None)
     await hub.fetch_ahead(context, spec, show)
-
-
-async def read_pool(context: NodeContext, name: str) -> PoolSpec:
-    """Read a pool that this node may not be watching. Raises NotFound, BadRecord or StoreError."""
-    if (kv := await context.store.get(context.keys.pool_spec(name))) is None:
-        raise NotFound(f"pool/{name} not found")
-    return decode(PoolSpec, kv.value)
 
 
 def list_templates(pool: PoolSpec, labels: Mapping[str, str]) -> list[GroupSpec]:
@@ -99,7 +92,7 @@ class Pulls:
         self._requested_pools = {name: pool for name, pool in known if template_hash(pool) == revisions.get(name)}
         for name in revisions.keys() - self._requested_pools.keys():
             with contextlib.suppress(NotFound, BadRecord, StoreError):
-                self._requested_pools[name] = await read_pool(self._context, name)
+                self._requested_pools[name] = await self._context.read_pool(name)
 
     def _find_wanted(self) -> dict[PullKey, list[GroupSpec]]:
         wanted = {}
