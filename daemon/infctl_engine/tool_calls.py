@@ -30,7 +30,7 @@ _SINGLE_BACKTICK = re.compile(r"(?<!`)`(?!`)")
 _LAST_BACKTICK = re.compile(r"(?<![\w`])`\Z")  # one that follows a word closes a span
 _MARKER = r"<[^<>]+>|\[TOOL_CALLS\]"
 _ONLY_MARKERS = re.compile(rf"\s*(?:(?:{_MARKER})\w*\s*)+")
-_PROSE = re.compile(r"""(?:\s*</[^<>]+>)*(\s*)[^\s<>\[\]{},;"]""")  # no markup continues with such a character
+_PROSE = re.compile(r"""(?:\s*</[^<>]+>)*(\s*)[^\s<>\[\]{},;"\\]""")  # no markup continues with such a character
 # Some parsers lose or mix up what reaches them in one step, so a step ends at each tag.
 _STEP_END = re.compile(r"</[^<>]+>|(?=<\w[^<>]*>)")
 _MORE_TEXT = 'x"x'  # changes or breaks a name, a key or a value that has not ended

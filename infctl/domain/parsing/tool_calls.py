@@ -20,7 +20,7 @@ LONGEST_LINE = 2000  # characters in which backticks are counted; a paragraph is
 _SINGLE_BACKTICK = re.compile(r"(?<!`)`(?!`)")
 _LAST_BACKTICK = re.compile(r"(?<![\w`])`\Z")  # one that follows a word closes a span
 _QUOTE_END = re.compile(r"`|(?<=\n)\n")
-_BEFORE_PROSE = r"""(?=[^\s<>\[\]{},;"])"""  # no markup continues with such a character
+_BEFORE_PROSE = r"""(?=[^\s<>\[\]{},;"\\])"""  # no markup continues with such a character
 
 
 def overlap(text: str, mark: str) -> int:
