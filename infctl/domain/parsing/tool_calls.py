@@ -86,8 +86,8 @@ class ToolCallParser:
 
     def _is_in_unfinished_call(self) -> bool:
         """After a marker, the model has ended the call, and only its JSON goes on."""
-        has_marker = bool(self._syntaxes and self._syntaxes[0].marker)
-        return self._state == self._in_arguments and has_marker and not self._has_marker(self._calls[-1])
+        marks_each_call = bool(self._syntaxes and self._syntaxes[0].marker) and not self._form.bare_openings
+        return self._state == self._in_arguments and marks_each_call and not self._has_marker(self._calls[-1])
 
     def feed(self, text: str, out: list[Delta]) -> None:
         self._text += text
