@@ -79,7 +79,7 @@ class CorrectedStream:
         self.overrules_whole = False  # the parser for whole texts would misread this output
         self._parser = parser
         self._schemas = schemas
-        self._is_in_quote = False
+        self._quote: list[str] | None = None  # held until it is known to be a code span
         self._last_character = " "
         self._begin()
 
@@ -94,27 +94,38 @@ class CorrectedStream:
     def feed(self, text: str) -> list[Delta]:
         """Parse the text of one step, and return what the client may get."""
         deltas: list[Delta] = []
-        position = 1  # a pattern may look at the character before the step
+        start = position = 1  # a pattern may look at the character before the step
         text = self._last_character + text
         self._last_character = text[-1]
         while True:
-            boundary = (_QUOTE_END if self._is_in_quote else _QUOTE_START).search(text, position)
+            boundary = (_QUOTE_START if self._quote is None else _QUOTE_END).search(text, position)
             end = boundary.start() if boundary else len(text)
-            deltas += [("text", text[position:end])] if self._is_in_quote else self._parse(text[position:end])
+            if self._quote is None:
+                deltas += self._parse(text[start:end])
+            else:
+                self._quote.append(text[start:end])
             if boundary is None:
                 return [delta for delta in deltas if delta[1]]
-            position = end
-            if self._is_in_quote:
-                self._is_in_quote = False
+            start = end
+            position = end + 1
+            if self._quote is not None:
+                deltas += self._end_quote(is_closed=boundary[0] == "`")
             elif self._has_opened_code_span():
-                self._is_in_quote = self.overrules_whole = True
-            else:
-                deltas += self._parse(text[position : position + 1])
-                position += 1
+                self._quote = []
+
+    def _end_quote(self, *, is_closed: bool) -> list[Delta]:
+        """A stray backtick must not hide a call, even if one of its arguments has another."""
+        quote = "".join(self._quote or ())
+        self._quote = None
+        first_line = quote[: quote.find("\n") + 1] or quote
+        if is_closed and (self._parser.has_markup(first_line) or not self._parser.has_markup(quote)):
+            self.overrules_whole = True
+            return _as_text(quote)
+        return [delta for delta in self._parse(quote) if delta[1]] if quote else []
 
     def finish(self, text: str) -> list[Delta]:
         """Parse the last step, and return the rest. A call that gets `{` as its arguments is open."""
-        deltas = self.feed(text) + self._catch_up()
+        deltas = self.feed(text) + self._end_quote(is_closed=False) + self._catch_up()
         is_closed_now = bool(deltas and self._calls) and deltas[-1] == ("arguments", self._calls[-1].arguments)
         if is_closed_now and self._ends_in_value():
             self.overrules_whole = True  # the parser has taken the end token for the end of the call

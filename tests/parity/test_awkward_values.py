@@ -1,0 +1,27 @@
+"""An agent may write any file, also one about tool calls, and may be careless with backticks."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.parity.call_syntax import Call
+from tests.parity.cases import CALL, SHELL
+from tests.parity.families import GLM_47, QWEN_CODER, family_of
+from tests.parity.test_corrections import assert_answer
+
+pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
+
+MINIMAX = family_of("minimax-m2")
+each_format = pytest.mark.parametrize("family", [QWEN_CODER, GLM_47, MINIMAX], ids=str)
+
+
+def running(command):
+    return replace(CALL, calls=(Call(SHELL.name, SHELL.arguments | {"command": command}),))
+
+
+@each_format
+async def test_stray_backtick_hides_no_call(rig, family):
+    engine = await rig.start(family)
+    for text, command in (("See `[a", "ls"), ("It is `<b> here.\n", "echo `ls`"), ("```\nls\n```", "ls")):
+        case = replace(running(command), text=text).adapt(family)
+        await assert_answer(rig, engine, case, case.output(replace(family, preamble="{}")))
