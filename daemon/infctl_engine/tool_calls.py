@@ -71,6 +71,20 @@ class _Call:
     def equals(self, other: _Call) -> bool:
         return self.name == other.name and read_json(self.arguments) == read_json(other.arguments)
 
+    def has_more_whitespace(self, other: _Call) -> bool:
+        """Tell whether the other call has lost whitespace around one of its strings."""
+        values, other_values = read_json(self.arguments), read_json(other.arguments)
+        if not isinstance(values, dict) or not isinstance(other_values, dict):
+            return False
+        pairs = ((value, other_values.get(key)) for key, value in values.items())
+        return any(
+            isinstance(value, str)
+            and isinstance(part, str)
+            and len(part) < len(value)
+            and part.strip() == value.strip()
+            for value, part in pairs
+        )
+
 
 class CorrectedStream:
     """`schemas` has the parameters of each tool. After `finish`, `overrules_whole` is known."""
@@ -146,6 +160,7 @@ class CorrectedStream:
             deltas += [("arguments", rest)] if rest else []
         missing = _without(ended_calls, self._calls)
         self.overrules_whole |= len(whole_calls) < sum(map(_Call.is_complete, self._calls))
+        self.overrules_whole |= any(map(_Call.has_more_whitespace, self._calls, whole_calls))
         deltas += _as_deltas(missing)
         if len(ended_calls) < len(whole_calls):
             return deltas + self._leave_open(whole_calls[-1].name)

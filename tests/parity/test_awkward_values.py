@@ -25,3 +25,7 @@ async def test_stray_backtick_hides_no_call(rig, family):
     for text, command in (("See `[a", "ls"), ("It is `<b> here.\n", "echo `ls`"), ("```\nls\n```", "ls")):
         case = replace(running(command), text=text).adapt(family)
         await assert_answer(rig, engine, case, case.output(replace(family, preamble="{}")))
+
+
+async def test_whole_answer_keeps_the_newlines_around_a_value(rig):
+    await assert_answer(rig, await rig.start(MINIMAX), running("\n    ls\n").adapt(MINIMAX))
