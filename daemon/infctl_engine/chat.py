@@ -28,6 +28,7 @@ from infctl_engine.replay import log
 from infctl_engine.token_feed import Finish
 from infctl_engine.tool_calls import CorrectedStream
 from infctl_engine.tool_values import parameters_for_parser
+from infctl_engine.value_markup import ValueMarkup
 
 MAX_WHOLE_BYTES = 512 * 1024  # a journal writes it to etcd as one value
 MAX_PYTHONIC_ARGUMENTS = 4  # that parser's time is exponential in their number, so it gets no second run with more
@@ -269,6 +270,7 @@ class SglangParser:
         self._text_opening = _text_opening(serving, sampling) if self._request.separate_reasoning else ""
         self._last_text = ""  # the last delta, if it was text
         self._is_reasoning = bool(generation.require_reasoning)
+        self._markup = ValueMarkup(serving.tool_call_parser if schemas else "", is_reasoning=self._is_reasoning)
         serving = copy.copy(serving)
         serving.tokenizer_manager = _FrameSource(serving.tokenizer_manager)
         self._serving = copy.copy(serving)  # for whole texts
@@ -294,6 +296,7 @@ class SglangParser:
         """Raises whatever SGLang's parsers raise."""
         if finish and text and hasattr(self._serving._reasoning_detector, "TEXT_START_TOKEN"):
             return self.parse([], text, None) + self.parse(ids, "", finish)  # it stops at the end of the reasoning
+        text = self._markup.hide(text, is_last=bool(finish))
         frame = self._frame
         whole_text = frame.pop("text")  # with only one reference, CPython extends it without a copy
         whole_text += text
@@ -311,7 +314,7 @@ class SglangParser:
         self._events.clear()
         if deltas:
             self._last_text = deltas[-1][1] if deltas[-1][0] == "text" else ""
-        return deltas + self._text_held_by_reasoning_parser() if finish else deltas
+        return self._markup.reveal(deltas + self._text_held_by_reasoning_parser() if finish else deltas)
 
     def _text_held_by_reasoning_parser(self) -> list[Delta]:
         """That of gpt-oss keeps what could begin a marker, even at the end."""
@@ -354,7 +357,7 @@ class SglangParser:
         if _forces_call(self._request) and not message.tool_calls:  # as after reasoning that stays in the text
             return None
         deltas = _deltas_in(message.model_dump())
-        return self._calls.correct_whole(deltas, outputs[0]) if outputs else deltas
+        return self._markup.reveal(self._calls.correct_whole(deltas, outputs[0]) if outputs else deltas)
 
     async def parse_whole(self) -> tuple[WireDelta, ...]:
         """Return the finished output as a `whole` delta, if the client waits for a whole answer."""

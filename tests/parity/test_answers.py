@@ -1,5 +1,6 @@
 """For every parser of the installed SGLang, the gateway answers as SGLang's own chat route does."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -11,6 +12,8 @@ from tests.parity.comparison import GRAMMARS, assert_same_answer, assert_sglang_
 from tests.parity.families import FAMILIES, GLM_47, KIMI_K3, MAIN_FAMILIES, QWEN_3, QWEN_CODER, UNCHECKED
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
+
+UNDECIDED_TAG = re.compile(r"</(?:parameter|arg_value)>\s*(?:<[^<>]*)?\Z")  # the next tag tells if it ends the value
 
 
 async def test_every_parser_has_cases_or_a_reason(rig):
@@ -95,6 +98,10 @@ async def check_streamed_and_whole(rig, engine, reference, api):
 async def check_streams_as_early(rig, engine, reference, api):
     """Hold the engine after each token for which SGLang sent something, until the gateway has sent as much."""
     timeline = {int(position): progress for position, progress in reference.streamed.timeline.items()}
+    ids = engine.model.tokenizer.encode(reference.output).ids
+    for position in list(timeline):
+        if UNDECIDED_TAG.search(engine.model.tokenizer.decode(ids[:position], skip_special_tokens=False)):
+            del timeline[position]
     await engine.hold_after(min(timeline))
     reply = await rig.send(reference.request, api)
     for position, progress in timeline.items():

@@ -29,3 +29,12 @@ async def test_stray_backtick_hides_no_call(rig, family):
 
 async def test_whole_answer_keeps_the_newlines_around_a_value(rig):
     await assert_answer(rig, await rig.start(MINIMAX), running("\n    ls\n").adapt(MINIMAX))
+
+
+@each_format
+async def test_markup_in_a_value_is_data(rig, family):
+    engine = await rig.start(family)
+    example = family.calls.write((SHELL,))
+    tags = "</parameter> or </arg_value>, </function>, </invoke>, </tool_call>, <parameter=seconds> and <think>"
+    for command in (f"echo {tags} <", f"cat <<END\n{example}\nEND"):
+        await assert_answer(rig, engine, running(command).adapt(family))
