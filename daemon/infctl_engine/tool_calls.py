@@ -129,13 +129,16 @@ class CorrectedStream:
 
     def _end_quote(self, *, is_closed: bool) -> list[Delta]:
         """A stray backtick must not hide a call, even if one of its arguments has another."""
-        quote = "".join(self._quote or ())
+        if self._quote is None:
+            return []
+        quote = "".join(self._quote)
         self._quote = None
         first_line = quote[: quote.find("\n") + 1] or quote
-        if is_closed and (self._parser.has_markup(first_line) or not self._parser.has_markup(quote)):
-            self.overrules_whole = True
-            return _as_text(quote)
-        return [delta for delta in self._parse(quote) if delta[1]] if quote else []
+        is_call = self._parser.has_markup(quote) and any(name in quote for name in self._schemas)
+        if is_call and not (is_closed and self._parser.has_markup(first_line)):
+            return [delta for delta in self._parse(quote) if delta[1]]
+        self.overrules_whole = True
+        return _as_text(quote)
 
     def finish(self, text: str) -> list[Delta]:
         """Parse the last step, and return the rest. A call that gets `{` as its arguments is open."""

@@ -6,7 +6,7 @@ import pytest
 
 from tests.parity.call_syntax import Call
 from tests.parity.cases import CALL, SHELL
-from tests.parity.families import GLM_47, QWEN_CODER, family_of
+from tests.parity.families import GLM_47, QWEN_3, QWEN_CODER, family_of
 from tests.parity.test_corrections import assert_answer
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
@@ -22,9 +22,19 @@ def running(command):
 @each_format
 async def test_stray_backtick_hides_no_call(rig, family):
     engine = await rig.start(family)
-    for text, command in (("See `[a", "ls"), ("It is `<b> here.\n", "echo `ls`"), ("```\nls\n```", "ls")):
+    mention = f"A `{family.calls.write((SHELL,)).partition('>')[0]}>\n\n"
+    for text, command in (
+        ("See `[a", "ls"),
+        ("It is `<b> here.\n", "echo `ls`"),
+        ("```\nls\n```", "ls"),
+        (mention, "ls"),
+    ):
         case = replace(running(command), text=text).adapt(family)
         await assert_answer(rig, engine, case, case.output(replace(family, preamble="{}")))
+
+
+async def test_stray_backtick_hides_no_call_from_the_gateways_parser(rig):
+    await assert_answer(rig, await rig.start(QWEN_3), replace(CALL, text="Run `"))
 
 
 async def test_whole_answer_keeps_the_newlines_around_a_value(rig):

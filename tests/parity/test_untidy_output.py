@@ -74,7 +74,7 @@ def is_part_of(part, text):
 def without_quoted_calls(parser, text):
     opening = STREAMED_FORMATS[parser].opening
     return re.sub(
-        r"`((?:(?!\n\n)[^`])*)(`?)", lambda span: f"`{span[2]}" if span[1].startswith(opening) else span[0], text
+        r"`((?:(?!\n\n)[^`])*)(`?)", lambda span: "``" if span[2] and span[1].startswith(opening) else span[0], text
     )
 
 

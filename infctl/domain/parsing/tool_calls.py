@@ -20,6 +20,7 @@ LONGEST_LINE = 2000  # characters in which backticks are counted; a paragraph is
 _SINGLE_BACKTICK = re.compile(r"(?<!`)`(?!`)")
 _LAST_BACKTICK = re.compile(r"(?<![\w`])`\Z")  # one that follows a word closes a span
 _QUOTE_END = re.compile(r"`|(?<=\n)\n")
+_WORD = re.compile(r"[\w-]+")
 _BEFORE_PROSE = r"""(?=[^\s<>\[\]{},;"\\])"""  # no markup continues with such a character
 
 
@@ -169,23 +170,28 @@ class ToolCallParser:
         if start < 0:
             self._text = text[len(content) :]
             return False
-        if len(content) == start and _opens_code_span(self._prose):
-            self._text = text[start:]
-            self._was_corrected = True
-            self._state = self._in_quote
-            return True
         self._gap = text[len(content) : start]
         self._text = text[start:]
         self._begin_markup()
+        if not self._gap and _opens_code_span(self._prose):
+            self._state = self._in_quote
         return True
 
     def _in_quote(self, out: list[Delta]) -> bool:
-        quote_end = _QUOTE_END.search(self._prose[-1] + self._text, 1)
-        end = quote_end.start() - 1 if quote_end else len(self._text)
-        self._pass_text(self._text[:end], out)
-        self._text = self._text[end:]
-        if quote_end:
-            self._state = self._in_text
+        """Markup that names a tool is no quote without a closing backtick in its paragraph. It stays unread."""
+        if not _QUOTE_END.search(self._text):
+            self._text = self._text[-1]
+            return False
+        markup = "".join(self._markup)
+        quote = _QUOTE_END.split(markup, maxsplit=1)[0]
+        if markup[len(quote)] != "`" and any(word in self._names for word in _WORD.findall(quote)):
+            self._state = self._defer
+            return True
+        self._pass_text(quote, out)
+        self._text = markup[len(quote) :]
+        self._markup = []
+        self._was_corrected = True
+        self._state = self._in_text
         return True
 
     def _defer(self, out: list[Delta]) -> bool:
