@@ -32,7 +32,7 @@ MAX_GROWTH_FILES = 8
 
 # See docs/reference/etcd-keys.md.
 _DURABLE_KEYS = re.compile(
-    r"nodes/noded[^/]*/(spec|status|notification|history)|groups/[^/]+/generation|peer-key|format.*"
+    r"nodes/noded[^/]*/(spec|status|notification|history)|groups/[^/]+/generation|peer-key|format.*|tools/history"
 )
 _EXPIRING_KEYS = re.compile(
     r"(nodes|gateways|events|faults|suspicions|intents|streams|idem|responses|tools|tool-data)/.*"
