@@ -31,6 +31,7 @@ _LAST_BACKTICK = re.compile(r"(?<![\w`])`\Z")  # one that follows a word closes 
 _MARKER = r"<[^<>]+>|\[TOOL_CALLS\]"
 _ONLY_MARKERS = re.compile(rf"\s*(?:(?:{_MARKER})\w*\s*)+")
 _PROSE = re.compile(r"""(?:\s*</[^<>]+>)*(\s*)[^\s<>\[\]{},;"\\]""")  # no markup continues with such a character
+_PROSE_AFTER_TAG = re.compile(_PROSE.pattern.replace(r"\[", ""))  # in a format of tags, `[` begins a link
 # Some parsers lose or mix up what reaches them in one step, so a step ends at each tag.
 _STEP_END = re.compile(r"</[^<>]+>|(?=<\w[^<>]*>)")
 _MORE_TEXT = 'x"x'  # changes or breaks a name, a key or a value that has not ended
@@ -207,7 +208,7 @@ class CorrectedStream:
         closing = self._parser.closing
         earlier = self._output[-PROSE_WITHIN:]
         position = (earlier + text).rfind(closing) if closing else -1
-        prose = _PROSE.match(earlier + text, position + len(closing)) if position >= 0 else None
+        prose = _PROSE_AFTER_TAG.match(earlier + text, position + len(closing)) if position >= 0 else None
         if prose is None or prose.end() <= len(earlier):
             return None
         return max(0, prose.start(1) - len(earlier))

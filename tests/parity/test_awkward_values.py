@@ -7,7 +7,7 @@ import pytest
 from tests.parity.call_syntax import Call
 from tests.parity.cases import CALL, SHELL
 from tests.parity.families import GLM_47, QWEN_3, QWEN_CODER, family_of
-from tests.parity.test_corrections import assert_answer
+from tests.parity.test_corrections import answers, assert_answer
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 
@@ -48,3 +48,11 @@ async def test_markup_in_a_value_is_data(rig, family):
     tags = "</parameter> or </arg_value>, </function>, </invoke>, </tool_call>, <parameter=seconds> and <think>"
     for command in (f"echo {tags} <", f"cat <<END\n{example}\nEND"):
         await assert_answer(rig, engine, running(command).adapt(family))
+
+
+@pytest.mark.parametrize("family", [QWEN_CODER, QWEN_3], ids=str)
+async def test_a_link_after_a_call_is_text(rig, family):
+    case = replace(CALL, text="[The log](a.md) has it.").adapt(family)
+    output = replace(case, text=f"{family.calls.write((SHELL,))}\n{case.text}", calls=()).output(family)
+    for answer in await answers(rig, await rig.start(family), case, output):
+        assert (answer.text.strip(), answer.calls) == (case.text, case.calls)

@@ -22,6 +22,7 @@ _LAST_BACKTICK = re.compile(r"(?<![\w`])`\Z")  # one that follows a word closes 
 _QUOTE_END = re.compile(r"`|(?<=\n)\n")
 _WORD = re.compile(r"[\w-]+")
 _BEFORE_PROSE = r"""(?=[^\s<>\[\]{},;"\\])"""  # no markup continues with such a character
+_BEFORE_PROSE_OR_LINK = rf"(?:{_BEFORE_PROSE}|(?=\[))"  # in a format of tags, neither does it with `[`
 
 
 def overlap(text: str, mark: str) -> int:
@@ -210,7 +211,9 @@ class ToolCallParser:
                 self._state = self._before_arguments
                 return True
         if self._calls and self._form.opening:
-            ending = re.match(self._syntaxes[0].ending + _BEFORE_PROSE, self._text[:LONGEST_MARKUP])
+            has_tags = self._form.opening.startswith("<") and not self._form.bare_openings
+            before_prose = _BEFORE_PROSE_OR_LINK if has_tags else _BEFORE_PROSE
+            ending = re.match(self._syntaxes[0].ending + before_prose, self._text[:LONGEST_MARKUP])
             if ending:
                 self._text = self._text[len(ending[0].rstrip()) :]
                 self._markup = []
