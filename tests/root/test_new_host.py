@@ -57,13 +57,17 @@ def site(tmp_path):
 
 
 def check_serves_again(site):
-    until(lambda: read_launches(site, on=NEW).keys() & site.launches.keys(), "the worker's engine has kept running")
+    def read_states():
+        return {host["name"]: host["state"] for host in site.get("cluster status", on=NEW)["hosts"]}
+
     until(lambda: site.complete(NEW, site.key).is_success, "the old key works")
     for key in site.revoked_keys:
         until(lambda key=key: site.complete(NEW, key).status_code == 401, "the revoked key is refused")
     until(lambda: "bob" not in str(site.get("cluster status", on=NEW)), "the deleted person is gone")
+    until(lambda: read_states() == {WORKER: "up", NEW: "up"}, "the worker's daemon has followed its agent")
+    until(lambda: read_launches(site, on=NEW).keys() & site.launches.keys(), "the worker's engine has kept running")
     status = site.get("cluster status", on=WORKER)  # as amy
-    assert {host["name"]: host["state"] for host in status["hosts"]} == {WORKER: "up", NEW: "up"}
+    assert {host["name"] for host in status["hosts"]} == {WORKER, NEW}
     assert [member["name"] for member in status["members"]] == [NEW]
     site.run(NEW, RESUME)
 
