@@ -262,15 +262,15 @@ def list_losses(*, keeps_access: bool) -> list[str]:
     """Return what the restore of a snapshot destroys."""
     access = "hosts, people, tokens, API keys and settings"
     changed = "pools, groups, drains and events"
-    kept = f"the present {access}"
+    survivors = f"the present {access}"
     if not keeps_access:
         changed += f", and to {access}"
-        kept = "the revocations that the backup or a host knows of"
+        survivors = "the revocations that the backup or a host knows of"
     return [
         f"Lost: all changes since the snapshot to {changed}.",
         "Lost: all journals, stored responses, idempotency keys and tool results in etcd, whatever their age.",
         _TOOL_CALLS,
-        f"Kept: running engines, and {kept}.",
+        f"Kept: running engines, and {survivors}.",
     ]
 
 

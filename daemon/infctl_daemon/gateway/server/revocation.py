@@ -16,7 +16,7 @@ from infctl_daemon.gateway.delivery.early_response import opening_of
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
-CHECK_SECONDS = 1.0
+CHECK_SECONDS = 1.0  # as often as the keys file is read
 # Checks in a row without the key. A file that an editor has half written can be valid, and a new key reaches hosts at
 # different times.
 CHECKS_TO_END_STREAMS = 4
