@@ -183,7 +183,8 @@ def _choose_reading(text: str, value: Any, allows: Callable[[Any], bool]) -> Any
         allows_anything = allows(0) and allows([])
         return value if allows_anything else None
     if is_verbatim and allows(value):
-        return value
+        is_wrapped = text.startswith("\n") and text.rstrip(" ").endswith("\n")  # as some templates write values
+        return text if len(text) > len(value) and not is_wrapped and allows(text) else value
     literals = _read_literals(word)
     if isinstance(value, str):
         is_rewritten = any(value in (str(literal), json.dumps(literal, ensure_ascii=False)) for literal in literals)

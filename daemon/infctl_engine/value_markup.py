@@ -9,7 +9,7 @@ Invariants: the result does not depend on the steps. Only what may be such a tag
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from infctl_engine.protocol import Delta
 
@@ -22,42 +22,78 @@ _THINK_END = "</think>"
 
 @dataclass(frozen=True)
 class _Format:
-    call: str  # the name of the outermost tag
-    name: str  # a pattern for what comes between that tag and the first key
+    opening: str  # how a call's outermost tag begins
+    closing: str
+    name: str  # a pattern for what comes between the opening and the first key
     key: str  # a pattern for what precedes a value
     endings: dict[str, tuple[str, ...]]  # the tags that end a value, with those of which one must follow
     other_tags: tuple[str, ...]
     next_key: str = ""  # at the start of a line it ends a value, because models forget the closing tag
+    hides_every_bracket: bool = False  # its parser drops a value that has any `<`
 
 
-_FUNCTION = _Format(
-    "tool_call",
-    r"<function=[^<>]+>",
-    r"<parameter=[^<>]+>",
-    {"</parameter>": ("<parameter=", "</parameter>", "</function>", "</tool_call>"), "</function>": ("</tool_call>",)},
-    ("<function=", "<parameter="),
-    next_key="<parameter=",
-)
-_KEY_VALUE = _Format(
-    "tool_call",
-    r"[\w.-]+",
-    r"<arg_key>[^<>]+</arg_key>\s*<arg_value>",
-    {"</arg_value>": ("<arg_key>", "</tool_call>")},
-    ("<arg_key>", "</arg_key>", "<arg_value>", "<</arg_value>"),  # after the last, a stream misses the closing tag
-)
-_INVOKE = _Format(
-    "minimax:tool_call",
-    r'<invoke name="[^<>]+>',
-    r'<parameter name="[^<>]+>',
-    {"</parameter>": ("<parameter name=", "</invoke>", "</minimax:tool_call>")},
-    ("<invoke name=", "</invoke>", "<parameter name="),
-)
+def _function(call: str) -> _Format:
+    closing = f"</{call}>"
+    return _Format(
+        f"<{call}>",
+        closing,
+        r"<function=[^<>]+>",
+        r"<parameter=[^<>]+>",
+        {"</parameter>": ("<parameter=", "</parameter>", "</function>", closing), "</function>": (closing,)},
+        ("<function=", "<parameter="),
+        next_key="<parameter=",
+    )
+
+
+def _key_value(call: str, word: str = "arg") -> _Format:
+    closing = f"</{call}>"
+    key = f"{word}_key"
+    value = f"{word}_value"
+    return _Format(
+        f"<{call}>",
+        closing,
+        r"[\w.-]+(?:<tool_sep>)?",
+        rf"<{key}>[^<>]+</{key}>\s*<{value}>",
+        {f"</{value}>": (f"<{key}>", closing)},
+        (f"<{key}>", f"</{key}>", f"<{value}>", f"<</{value}>"),  # after the last, a stream misses the closing tag
+    )
+
+
+def _invoke(call: str) -> _Format:
+    closing = f"</{call}>"
+    return _Format(
+        f"<{call}>",
+        closing,
+        r'<invoke name="[^<>]+>',
+        r'<parameter name="[^<>]+>',
+        {"</parameter>": ("<parameter name=", "</invoke>", closing)},
+        ("<invoke name=", "</invoke>", "<parameter name="),
+    )
+
+
+def _named(call: str, parameter: str) -> _Format:
+    """The outermost tag has the tool's name."""
+    closing = f"</{call}>"
+    key = f"<{parameter} name="
+    return _Format(f"<{call} name=", closing, r"[^<>]+>", rf"{key}[^<>]+>", {f"</{parameter}>": (key, closing)}, (key,))
+
+
 _FORMATS = {
     **dict.fromkeys(
-        ("qwen3_coder", "qwen4", "granite_toolcall_parser", "mimo", "nanbeige", "step3p5", "step5"), _FUNCTION
+        ("qwen3_coder", "qwen4", "granite_toolcall_parser", "mimo", "nanbeige", "step3p5", "step5"),
+        _function("tool_call"),
     ),
-    **dict.fromkeys(("glm", "glm45", "glm47", "flint", "ling3", "poolside_v1", "spark25"), _KEY_VALUE),
-    "minimax-m2": _INVOKE,
+    "zyphra_xml": _function("zyphra_tool_call"),
+    **dict.fromkeys(
+        ("glm", "glm45", "glm47", "flint", "hunyuan", "ling3", "poolside_v1", "spark25"), _key_value("tool_call")
+    ),
+    "iquest_q1": _key_value("iquest_tool_call"),
+    "xing4_0": _key_value("tool_call", "param"),
+    "minimax-m2": _invoke("minimax:tool_call"),
+    "dots": _invoke("dots_function_call"),
+    "ernie55": _invoke("ernie:tool_call"),
+    "minicpm5": _named("function", "param"),
+    "step3": replace(_named("steptml:invoke", "steptml:parameter"), hides_every_bracket=True),
 }
 
 
@@ -112,10 +148,10 @@ class ValueMarkup:
             self._is_reasoning = self._is_in_call = self._is_in_value = self._is_in_example = False
         elif passed.endswith(_THINK):
             self._is_reasoning |= not self._is_in_value
-        elif passed.endswith(f"</{form.call}>"):
+        elif passed.endswith(form.closing):
             self._is_in_call = self._is_in_value
             self._is_in_example = False
-        elif opening := re.search(rf"(`?)<{form.call}>\s*{form.name}\s*{form.key}\Z", passed):
+        elif opening := re.search(rf"(`?){form.opening}\s*{form.name}\s*{form.key}\Z", passed):
             self._is_in_example = self._is_in_value
             self._is_in_call = self._is_in_value = self._is_in_value or not opening[1]
         elif self._is_in_call and re.search(rf"{form.key}\Z", passed):
@@ -123,11 +159,11 @@ class ValueMarkup:
 
     def _is_data(self, form: _Format, rest: str, is_all: bool) -> bool | None:
         """Tell whether `rest` begins with a tag that belongs to the value, or None if more text must tell."""
-        tags = (*form.endings, *form.other_tags, f"<{form.call}>", f"</{form.call}>")
+        tags = (*form.endings, *form.other_tags, form.opening, form.closing)
         tags += () if self._is_reasoning else (_THINK, _THINK_END)
         tag = next(filter(rest.startswith, tags), None)
         if tag is None:
-            return None if not is_all and any(tag.startswith(rest) for tag in tags) else False
+            return None if not is_all and any(tag.startswith(rest) for tag in tags) else form.hides_every_bracket
         if self._is_in_example:
             return True
         following = rest[len(tag) :].lstrip()

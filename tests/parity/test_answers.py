@@ -13,7 +13,8 @@ from tests.parity.families import FAMILIES, GLM_47, KIMI_K3, MAIN_FAMILIES, QWEN
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 
-UNDECIDED_TAG = re.compile(r"</(?:parameter|arg_value)>\s*(?:<[^<>]*)?\Z")  # the next tag tells if it ends the value
+# the next tag tells if it ends the value
+UNDECIDED_TAG = re.compile(r"</(?:parameter|steptml:parameter|arg_value)>\s*(?:<[^<>]*)?\Z")
 
 
 async def test_every_parser_has_cases_or_a_reason(rig):

@@ -7,7 +7,7 @@ import pytest
 from tests.parity.call_syntax import Call
 from tests.parity.cases import CALL, SHELL
 from tests.parity.families import GLM_47, QWEN_3, QWEN_CODER, family_of
-from tests.parity.test_corrections import answers, assert_answer
+from tests.parity.test_corrections import answers, assert_answer, families
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 
@@ -56,3 +56,14 @@ async def test_a_link_after_a_call_is_text(rig, family):
     output = replace(case, text=f"{family.calls.write((SHELL,))}\n{case.text}", calls=()).output(family)
     for answer in await answers(rig, await rig.start(family), case, output):
         assert (answer.text.strip(), answer.calls) == (case.text, case.calls)
+
+
+@families("dots", "xing4_0")
+async def test_a_value_keeps_its_closing_tags_and_indentation(rig, family):
+    if family.tool_parser == "pythonic":
+        pytest.skip("its values are Python's")
+    engine = await rig.start(family)
+    tags = "</parameter> </arg_value> </param> </param_value> </steptml:parameter> </invoke>"
+    ending = "" if family.tool_parser == "ernie55" else "\n"  # it streams a value without its last newlines
+    for command in (f"echo {tags} x", f"    if x:\n        return 1{ending}"):
+        await assert_answer(rig, engine, running(command).adapt(family))
