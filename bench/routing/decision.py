@@ -9,12 +9,12 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
-from infctl.domain.routing.prefix import block_hashes
+from infctl.domain.routing.cache.prefix import block_hashes
 from infctl.domain.routing.selection import Requirements
 from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.gateway.request.context import RequestContext
-from infctl_daemon.gateway.scheduler.conversations import Conversations
-from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
+from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
+from infctl_daemon.gateway.scheduler.cache.prefix_lookup import PrefixLookup
 from infctl_daemon.gateway.streams.ports import Placement
 from tests.support.clusters.in_process import in_process
 

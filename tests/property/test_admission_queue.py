@@ -8,16 +8,16 @@ import pytest
 from hypothesis import given
 
 from infctl.domain.model import Endpoint
-from infctl.domain.routing.admission import (
+from infctl.domain.routing.queues.admission import (
     AdmissionLimits,
     Priority,
     Saturation,
     count_free,
     may_wait,
 )
-from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
-from infctl.domain.routing.shedding import Excess, choose_to_shed
-from infctl.domain.routing.slots import Demand, MeanStream, count_slots, share_slots
+from infctl.domain.routing.queues.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.queues.shedding import Excess, choose_to_shed
+from infctl.domain.routing.queues.slots import Demand, MeanStream, count_slots, share_slots
 
 BOUNDS = AdmissionLimits(queued=12, queued_tokens=60, group_queued=6, group_queued_tokens=30, wait=5.0)
 WAITERS = st.builds(Waiter, st.integers(0, 2).map(Tenant), st.integers(1, 3), st.integers(0, 20))

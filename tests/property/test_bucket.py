@@ -6,7 +6,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from infctl.domain.routing.token_bucket import TokenBucket
+from infctl.domain.routing.queues.token_bucket import TokenBucket
 
 AMOUNTS = st.floats(0.0, 20.0)
 TAKES = st.lists(st.tuples(st.floats(-1.0, 5.0), AMOUNTS), max_size=40)

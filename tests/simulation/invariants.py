@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from infctl.domain.request.phases import TERMINAL
-from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue, _Target
+from infctl_daemon.gateway.scheduler.moves.prefill_queue import PrefillQueue, _Target
 
 
 def _find_violations(queue: PrefillQueue) -> Iterator[str]:

@@ -20,7 +20,7 @@ from infctl_daemon.engine.sim import tree
 from infctl_daemon.engine.sim.ranks import scheduler
 from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
 from infctl_daemon.gateway.health.pair_canary import PairCanary
-from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
+from infctl_daemon.gateway.scheduler.queues.model_demand import ModelDemand
 from infctl_daemon.node.groups import executor
 from infctl_daemon.node.launch import hub
 from infctl_daemon.node.launch.hub_child import HubReport

@@ -11,7 +11,7 @@ from functools import partial
 
 import aiohttp
 
-from infctl.domain.routing.load_limit import MIN_CRASHES
+from infctl.domain.routing.blame.load_limit import MIN_CRASHES
 from infctl_daemon.engine.sim.model import SPECIALS
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.engines import COSTS

@@ -10,7 +10,7 @@ import structlog
 
 from infctl.domain.errors import Conflict, NotReady, StoreError
 from infctl.domain.model import EndpointState, Limits
-from infctl.domain.routing.admission import AdmissionLimits
+from infctl.domain.routing.queues.admission import AdmissionLimits
 from infctl.ports.store import Compare, Delete, Store
 from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
 from infctl_daemon.gateway.cli import GatewaySettings

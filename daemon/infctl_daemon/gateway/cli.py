@@ -14,7 +14,7 @@ from infctl.config.origin import origin
 from infctl.config.security.access import Access
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Limits
-from infctl.domain.routing.admission import AdmissionLimits
+from infctl.domain.routing.queues.admission import AdmissionLimits
 from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
 from infctl_daemon.gateway.cli_access import add_access_options, find_access
 from infctl_daemon.gateway.cli_tracing import TraceSettings, add_trace_options, find_traces

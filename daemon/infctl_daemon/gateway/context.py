@@ -13,7 +13,7 @@ import structlog
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import stream_id
 from infctl.domain.model import Limits
-from infctl.domain.routing.peer_load import Recovery
+from infctl.domain.routing.queues.peer_load import Recovery
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.proc.procfs import loopback_id

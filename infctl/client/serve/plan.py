@@ -28,7 +28,7 @@ from infctl.domain.engine.settings import ASSUMED_MAX_RUNNING
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.gpu.sample import NodeSample
 from infctl.domain.model import KV_MEMORY_PATH
-from infctl.domain.routing.admission import AdmissionLimits
+from infctl.domain.routing.queues.admission import AdmissionLimits
 
 MAX_QUEUED = AdmissionLimits().streams  # SGLang's queue has no bound, so only those of the gateway apply
 ONLY_REPLICA_ATTEMPTS = 10  # several poison requests may come before one is refused

@@ -5,7 +5,7 @@ from typing import Annotated
 from pydantic import Field
 
 from infctl.config.validation.check import Part
-from infctl.domain.routing.admission import AdmissionLimits
+from infctl.domain.routing.queues.admission import AdmissionLimits
 
 _DEFAULT = AdmissionLimits()
 Count = Annotated[int, Field(ge=0)]

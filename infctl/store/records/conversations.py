@@ -4,7 +4,7 @@ import msgspec
 
 
 class ConversationReport(msgspec.Struct, frozen=True, array_like=True):
-    """A `Conversation` of `domain.routing.conversation_table`. Times are seconds from the report."""
+    """A `Conversation` of `domain.routing.cache.conversation_table`. Times are seconds from the report."""
 
     id: int
     tip: int

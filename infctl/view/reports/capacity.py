@@ -1,4 +1,4 @@
-"""`infctl plan`: predicts the effect of losing groups on running streams, using `domain.routing.capacity`.
+"""`infctl plan`: predicts the effect of losing groups on running streams, using `domain.routing.moves.capacity`.
 
 Token counts are the gateways' last report, divided evenly where only a sum is known. A group with no measured prefill
 rate or KV cache size is assumed to match the slowest and smallest in its pool. Cached prefixes are those that a
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from infctl.domain.errors import NotFound
 from infctl.domain.model import Role
-from infctl.domain.routing.capacity import FailoverEstimate, LostStream, Survivor, absorb
+from infctl.domain.routing.moves.capacity import FailoverEstimate, LostStream, Survivor, absorb
 from infctl.store.records.cluster import StreamRecord
 from infctl.store.records.gateways import LaunchLoad
 from infctl.view.describe.context import TERMINAL

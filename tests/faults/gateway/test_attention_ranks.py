@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.domain.routing.prefix import BLOCK
+from infctl.domain.routing.cache.prefix import BLOCK
 from tests.faults.gateway.test_cache_routing import complete, metric, read_feed
 from tests.faults.sglang.test_stateful_replay import START_S, spec_of
 from tests.support.clients.stream_client import until

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from infctl.domain.routing.prefix import block_hashes
+from infctl.domain.routing.cache.prefix import block_hashes
 from infctl.store.records.cluster import Secret
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running

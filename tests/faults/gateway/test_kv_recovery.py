@@ -7,7 +7,7 @@ import os
 import pytest
 
 from infctl.domain.model import KV_MEMORY_PATH
-from infctl.domain.routing.checkpoints import MAX_SAVED_SECONDS, TIME_SHARE
+from infctl.domain.routing.moves.checkpoints import MAX_SAVED_SECONDS, TIME_SHARE
 from infctl.store.records.kv_store import folder_of
 from infctl_daemon.engine.sim.model import write_model
 from infctl_engine.kv_setup import PAGE_TOKENS

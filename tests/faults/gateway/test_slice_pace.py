@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from infctl_daemon.gateway.scheduler.prefill_queue import MEMORY_WAIT_SECONDS
+from infctl_daemon.gateway.scheduler.moves.prefill_queue import MEMORY_WAIT_SECONDS
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.conversations import NO_KV_EVENTS
 from tests.support.clusters.moves import count_moves, moving, new_prompt

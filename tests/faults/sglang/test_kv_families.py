@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl.domain.routing.checkpoints import MIN_OUTPUT_TOKENS
+from infctl.domain.routing.moves.checkpoints import MIN_OUTPUT_TOKENS
 from infctl_engine.kv_tier import COUNTS
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running

@@ -13,8 +13,8 @@ from functools import partial
 
 from infctl.domain.model import Endpoint
 from infctl.domain.operations.planner.cluster import Load
-from infctl.domain.routing.circuit_breaker import CircuitBreaker
-from infctl.domain.routing.decode_speed import SLOW
+from infctl.domain.routing.health.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.health.decode_speed import SLOW
 from infctl.domain.routing.policies.cache_aware import CacheState, cache_aware
 from infctl.domain.routing.selection import NoRoute, choose
 from infctl.domain.routing.trial import PROBED_GROUPS, TrafficShare, is_probe_due

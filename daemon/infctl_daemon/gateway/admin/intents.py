@@ -30,7 +30,7 @@ from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.watcher import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
-from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
+from infctl_daemon.gateway.scheduler.moves.migration import Migrator, NotMigrated
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.machine import Phase
-from infctl.domain.routing.headroom import GroupUsage, headroom
-from infctl.domain.routing.prefix import BLOCK
+from infctl.domain.routing.cache.prefix import BLOCK
+from infctl.domain.routing.moves.headroom import GroupUsage, headroom
 from infctl_daemon.gateway import metrics as of
 from infctl_daemon.gateway.admin.status import GatewayStatus
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics

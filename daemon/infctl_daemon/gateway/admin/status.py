@@ -19,11 +19,11 @@ from infctl_daemon.gateway.journal.leases import HeldLease, RotatingLease
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.failover import Failover
-from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
+from infctl_daemon.gateway.scheduler.blame.failover import Failover
+from infctl_daemon.gateway.scheduler.moves.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
-from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
+from infctl_daemon.gateway.scheduler.queues.model_demand import ModelDemand
 from infctl_daemon.gateway.server.readiness import store_state
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.load_report import LoadReport

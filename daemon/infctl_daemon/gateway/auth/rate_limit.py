@@ -14,7 +14,7 @@ from aiohttp import web
 
 from infctl.domain.api_key import KeyLimits
 from infctl.domain.request.events import ErrorType
-from infctl.domain.routing.token_bucket import TokenBucket
+from infctl.domain.routing.queues.token_bucket import TokenBucket
 from infctl_daemon.gateway.errors import ClientError, invalid
 
 DEFAULT_ESTIMATE_TOKENS = 1024  # tokens reserved without `max_tokens`; a whole context would block the next request

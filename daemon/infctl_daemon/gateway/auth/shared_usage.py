@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from infctl.domain.routing.token_bucket import TokenBucket
+from infctl.domain.routing.queues.token_bucket import TokenBucket
 from infctl_daemon.gateway.auth.rate_limit import PrincipalUsage
 
 PAGE_BYTES = 4096  # one page of memory

@@ -22,12 +22,12 @@ from infctl_daemon.gateway.metrics import BROKEN, TRANSFERS
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.failover import Failover
-from infctl_daemon.gateway.scheduler.migration import Migrator
-from infctl_daemon.gateway.scheduler.preparation import Preparation
+from infctl_daemon.gateway.scheduler.blame.failover import Failover
+from infctl_daemon.gateway.scheduler.moves.migration import Migrator
+from infctl_daemon.gateway.scheduler.moves.preparation import Preparation
+from infctl_daemon.gateway.scheduler.moves.slice_request import SliceFailure
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
 from infctl_daemon.gateway.scheduler.router import Router
-from infctl_daemon.gateway.scheduler.slice_request import SliceFailure
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream

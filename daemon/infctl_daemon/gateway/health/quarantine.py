@@ -12,7 +12,7 @@ import structlog
 
 from infctl.domain.backoff import backoff
 from infctl.domain.request.events import OWN_BREAKS, Break
-from infctl.domain.routing.partition import SIMULTANEOUS_SECONDS, PartitionDetector
+from infctl.domain.routing.health.partition import SIMULTANEOUS_SECONDS, PartitionDetector
 from infctl.store import stamp
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher

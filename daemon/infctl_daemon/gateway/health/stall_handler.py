@@ -15,10 +15,10 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.migration import Migrator
-from infctl_daemon.gateway.scheduler.replay_queue import sort_by_urgency
+from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
+from infctl_daemon.gateway.scheduler.moves.migration import Migrator
+from infctl_daemon.gateway.scheduler.queues.replay_queue import sort_by_urgency
 from infctl_daemon.gateway.scheduler.router import Router
-from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream

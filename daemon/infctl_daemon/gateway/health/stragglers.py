@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from infctl.domain.model import CONTINUED, Role
 from infctl.domain.request.prefill import PrefillRate
 from infctl.domain.request.replay import preferred
-from infctl.domain.routing.decode_speed import is_worth_moving
+from infctl.domain.routing.health.decode_speed import is_worth_moving
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.migration import Migrator
+from infctl_daemon.gateway.scheduler.moves.migration import Migrator
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream

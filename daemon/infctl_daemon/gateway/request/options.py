@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import lru_cache
 
-from infctl.domain.routing.admission import Priority
+from infctl.domain.routing.queues.admission import Priority
 from infctl_daemon.gateway.errors import invalid
 
 MAX_KEY_LENGTH = 255  # the usual limit of APIs with idempotency keys

@@ -8,7 +8,7 @@ from array import array
 from collections import OrderedDict
 from typing import NamedTuple
 
-from infctl.domain.routing.prefix import BLOCK, block_hashes
+from infctl.domain.routing.cache.prefix import BLOCK, block_hashes
 
 SLICE_TOKENS = 32 * BLOCK  # a step reads at most this many old ids, about twice as many as it adds
 MAX_SLICES = 8192  # 140 conversations of 120,000 tokens, in about 14 MB

@@ -14,7 +14,7 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import TERMINAL, Phase
 from infctl.domain.request.replay import ANSWER_RESERVE, CONTEXT_RESERVE
 from infctl.domain.request.trace_context import read_traceparent
-from infctl.domain.routing.admission import Priority
+from infctl.domain.routing.queues.admission import Priority
 from infctl.store.records.cluster import StreamRecord
 from infctl.store.records.streams import PromptRecord
 from infctl.store.stamp import ms_of, now_ms

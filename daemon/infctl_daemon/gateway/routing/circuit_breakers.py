@@ -1,12 +1,12 @@
 """Circuit breakers for live workers that keep failing: the circuit opens, then one request tests the worker.
 
-A worker with an open circuit is still the last resort. The rules are in `domain.routing.circuit_breaker`.
+A worker with an open circuit is still the last resort. The rules are in `domain.routing.health.circuit_breaker`.
 """
 
 import structlog
 
 from infctl.domain.request.events import Break
-from infctl.domain.routing.circuit_breaker import UNRELATED_SECONDS, CircuitBreaker
+from infctl.domain.routing.health.circuit_breaker import UNRELATED_SECONDS, CircuitBreaker
 from infctl_daemon.gateway.routing.launch_health import HEALTHY
 from infctl_daemon.gateway.routing.table import RoutingTable
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from infctl.domain.model import ROUTE_CAPABILITIES, Endpoint, EndpointState
-from infctl.domain.routing.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.health.circuit_breaker import CircuitBreaker
 from infctl.domain.routing.pairs import PairState
 from infctl.store.records.cluster import FaultNotice
 

@@ -6,8 +6,8 @@
 from collections.abc import Callable, Mapping
 
 from infctl.domain.model import Endpoint
-from infctl.domain.routing.kv_pressure import limit
-from infctl.domain.routing.peer_load import ALONE, PeerLoad, in_the_way, predict_load, share
+from infctl.domain.routing.queues.kv_pressure import limit
+from infctl.domain.routing.queues.peer_load import ALONE, PeerLoad, in_the_way, predict_load, share
 
 
 class ClusterLoad:

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field, replace
 
 from infctl.domain.model import Endpoint
 from infctl.domain.request.prefill import MIN_SAMPLE_TOKENS, PrefillRate
-from infctl.domain.routing.conversation_table import Place
+from infctl.domain.routing.cache.conversation_table import Place
+from infctl.domain.routing.cache.prefix import BLOCK
+from infctl.domain.routing.cache.prefix_cache import PrefixCache
+from infctl.domain.routing.cache.prefix_holds import PrefixHolds
 from infctl.domain.routing.policies.cache_aware import ASSUMED_RATE
-from infctl.domain.routing.prefix import BLOCK
-from infctl.domain.routing.prefix_cache import PrefixCache
-from infctl.domain.routing.prefix_holds import PrefixHolds
-from infctl.domain.routing.slots import has_prefill_backlog, is_short_of_kv
+from infctl.domain.routing.queues.slots import has_prefill_backlog, is_short_of_kv
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_engine.cost_curve import CostCurve
 

@@ -10,7 +10,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from infctl.domain.routing.decode_speed import (
+from infctl.domain.routing.health.decode_speed import (
     FIRST_RETRY_SECONDS,
     SLOW,
     Slowness,

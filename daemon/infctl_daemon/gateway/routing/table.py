@@ -18,12 +18,12 @@ from tokenizers import Tokenizer
 from infctl.domain.engine.embedding import group_role, task_of
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing.candidates import Candidates
-from infctl.domain.routing.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.health.circuit_breaker import CircuitBreaker
 from infctl.domain.routing.pairs import PairState
-from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.policies import LEAST_LOADED
+from infctl.domain.routing.queues.peer_load import PeerLoad
+from infctl.domain.routing.queues.slots import MeanStream
 from infctl.domain.routing.revisions import Revisions
-from infctl.domain.routing.slots import MeanStream
 from infctl.domain.routing.spares import Spares, with_standby
 from infctl.domain.routing.trial import TrafficShare
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret

@@ -15,9 +15,9 @@ from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import Continue, FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
+from infctl.domain.routing.moves.slices import Caching, Source
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.selection import NoRoute, why_not
-from infctl.domain.routing.slices import Caching, Source
 from infctl.store import stamp
 from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.routing_choice import RoutingChoice
@@ -32,16 +32,16 @@ from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryCont
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
-from infctl_daemon.gateway.scheduler.prefix_lookup import Booking, PrefixLookup
-from infctl_daemon.gateway.scheduler.preparation import Move, choose_caching
+from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
+from infctl_daemon.gateway.scheduler.cache.prefix_lookup import Booking, PrefixLookup
+from infctl_daemon.gateway.scheduler.moves.prefill_queue import PrefillQueue
+from infctl_daemon.gateway.scheduler.moves.preparation import Move, choose_caching
 from infctl_daemon.gateway.scheduler.prepare import pin
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
+from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.queues.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.queues.slot_queue import is_replay
 from infctl_daemon.gateway.scheduler.router import Router
-from infctl_daemon.gateway.scheduler.slot_queue import is_replay
-from infctl_daemon.gateway.scheduler.suspects import Suspects
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement, Queued
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry

@@ -1,21 +1,21 @@
 """Follows the status that each gateway, including this one, publishes every two seconds.
 
-Stale reports expire within seconds, after which only local knowledge is used (`domain.routing.peer_load`).
+Stale reports expire within seconds, after which only local knowledge is used (`domain.routing.queues.peer_load`).
 """
 
 import structlog
 
 from infctl.config.host_address import within_reach
-from infctl.domain.routing.peer_load import PeerReport, Recovery, combine_reports
-from infctl.domain.routing.slots import Demand
+from infctl.domain.routing.queues.peer_load import PeerReport, Recovery, combine_reports
+from infctl.domain.routing.queues.slots import Demand
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import Changes, follow
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.conversations import Conversations
+from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
 
 log = structlog.get_logger()
 MAX_PEERS = 1024  # 32 gateways with the most workers

@@ -16,9 +16,9 @@ from infctl.domain.engine.embedding import TASK_PATHS
 from infctl.domain.model import CONTINUED, Contract, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import context_needed, replayability
-from infctl.domain.routing.admission import QueueKey, expected_cost
-from infctl.domain.routing.conversations import MIN_TOKENS
-from infctl.domain.routing.fair_queue import Waiter
+from infctl.domain.routing.cache.conversations import MIN_TOKENS
+from infctl.domain.routing.queues.admission import QueueKey, expected_cost
+from infctl.domain.routing.queues.fair_queue import Waiter
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.prompt_record import blocker
 from infctl_daemon.gateway.request.auto_truncate import tokenize_limit, truncate
@@ -34,8 +34,8 @@ from infctl_daemon.gateway.request.tokenize import encode
 from infctl_daemon.gateway.request.validation import validate_all
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.prefix_lookup import hash_prompt
+from infctl_daemon.gateway.scheduler.cache.prefix_lookup import hash_prompt
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_engine.protocol import pack_ids
 

@@ -11,8 +11,8 @@ from infctl.domain.ids import FIRST, Epoch, request_of
 from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Role, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
+from infctl.domain.routing.cache.conversations import is_costly
 from infctl.domain.routing.candidates import Candidates
-from infctl.domain.routing.conversations import is_costly
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import estimate_costs
@@ -22,10 +22,10 @@ from infctl.domain.value import replace
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.conversations import Conversations
-from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
-from infctl_daemon.gateway.scheduler.slot_queue import Line, Preference, SlotQueue
-from infctl_daemon.gateway.scheduler.suspects import Suspects
+from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
+from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
+from infctl_daemon.gateway.scheduler.cache.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
+from infctl_daemon.gateway.scheduler.queues.slot_queue import Line, Preference, SlotQueue
 from infctl_daemon.gateway.streams.ports import Queued
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry

@@ -15,16 +15,16 @@ from aiohttp import web
 from infctl.domain.ids import request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
-from infctl.domain.routing.fair_queue import FairQueue, Waiter
-from infctl.domain.routing.shedding import Excess, choose_to_shed
+from infctl.domain.routing.queues.fair_queue import FairQueue, Waiter
+from infctl.domain.routing.queues.shedding import Excess, choose_to_shed
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.early_response import EARLY_RESPONSE, EarlyResponse
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.sse import Opening
 from infctl_daemon.gateway.request.context import BODY, context_of
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
+from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
 POLL_SECONDS = 0.1  # negligible beside the launch that requests wait for

@@ -15,7 +15,7 @@ from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, json_response
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc
-from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
 from infctl_daemon.gateway.server.model_names import ModelNames
 
 FRESH_WAIT = 2.0  # a scheduler answers between two steps, so one that takes longer is in a long prefill or stuck

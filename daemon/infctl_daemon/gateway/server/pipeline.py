@@ -36,10 +36,10 @@ from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
-from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.prepare import PreparedVariants, pin, prepare, recovery_header
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
+from infctl_daemon.gateway.scheduler.queues.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.model_names import ResolvedModel
 from infctl_daemon.gateway.streams.abort import ARRIVAL, abortable
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, IdempotencyBinding, RequestRegistry

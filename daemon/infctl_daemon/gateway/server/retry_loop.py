@@ -18,8 +18,8 @@ from infctl_daemon.gateway.errors import ClientError, WorkersLost
 from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, context_of
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover, Variants
-from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
+from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.queues.model_demand import ModelDemand
 from infctl_daemon.gateway.server.launch_queue import UNKNOWN_SECONDS, LaunchQueue
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.pipeline import OTHER_VARIANTS

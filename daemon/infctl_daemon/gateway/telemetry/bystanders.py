@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from infctl.domain.causes import Cause
-from infctl.domain.routing.peer_load import Recovery
-from infctl.domain.routing.slices import Source
+from infctl.domain.routing.moves.slices import Source
+from infctl.domain.routing.queues.peer_load import Recovery
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
+from infctl_daemon.gateway.scheduler.moves.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream

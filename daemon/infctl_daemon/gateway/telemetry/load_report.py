@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.events import OWN_BREAKS, Announce, Break, ErrorType
-from infctl.domain.routing.headroom import GroupUsage
-from infctl.domain.routing.slices import ASSUMED_RATE
+from infctl.domain.routing.moves.headroom import GroupUsage
+from infctl.domain.routing.moves.slices import ASSUMED_RATE
 from infctl.store.records.gateways import KV_FEED_LOST, GatewayProblem, LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
@@ -16,7 +16,7 @@ from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMP
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.prefix_index import PoolCosts
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.conversations import Conversations
+from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream

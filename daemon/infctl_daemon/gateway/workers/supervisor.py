@@ -17,7 +17,7 @@ import structlog
 from infctl.adapters.listening import BACKLOG, bind
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.model import Limits
-from infctl.domain.routing.admission import AdmissionLimits
+from infctl.domain.routing.queues.admission import AdmissionLimits
 from infctl_daemon.gateway.admin.private_ids import keep_ids_private
 from infctl_daemon.gateway.auth.shared_usage import UsageFile
 from infctl_daemon.gateway.cli import GatewaySettings

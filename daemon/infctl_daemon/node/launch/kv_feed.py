@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from infctl.domain.routing.kv_blocks import KvBlocks
-from infctl.domain.routing.prefix import namespace
+from infctl.domain.routing.cache.kv_blocks import KvBlocks
+from infctl.domain.routing.cache.prefix import namespace
 from infctl.store.kv_feed import WAIT, KvChange, KvFeedReply, KvSnapshot
 from infctl_daemon.proc.engine_user import EngineUser
 from infctl_daemon.runtime.log import Logger

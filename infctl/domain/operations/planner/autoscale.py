@@ -15,7 +15,7 @@ from infctl.domain.operations.planner.cluster import Group, Pool
 from infctl.domain.operations.planner.replicas import Replicas
 from infctl.domain.operations.planner.spec import Autoscale, RoleSpec, Sleep
 from infctl.domain.operations.planner.timers import Timers
-from infctl.domain.routing.headroom import GroupUsage, headroom
+from infctl.domain.routing.moves.headroom import GroupUsage, headroom
 
 CALM_SHARE = 0.8  # after scaling down, the load must stay below this share of each limit
 WINDOW = 4  # in units of `up_after`

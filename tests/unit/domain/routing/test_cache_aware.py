@@ -11,13 +11,13 @@ from types import SimpleNamespace
 import pytest
 
 from infctl.domain.model import Endpoint, Role
-from infctl.domain.routing.capacity import LostStream, Survivor, absorb
+from infctl.domain.routing.cache.prefix import BLOCK, block_hashes, namespace
+from infctl.domain.routing.cache.prefix_cache import PrefixCache
+from infctl.domain.routing.cache.prefix_holds import PrefixHolds
+from infctl.domain.routing.moves.capacity import LostStream, Survivor, absorb
 from infctl.domain.routing.pairs import route
 from infctl.domain.routing.policies.cache_aware import CacheState, cache_aware
 from infctl.domain.routing.policies.session import by_session
-from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
-from infctl.domain.routing.prefix_cache import PrefixCache
-from infctl.domain.routing.prefix_holds import PrefixHolds
 from infctl.domain.routing.selection import Requirements
 
 A, B, C = (Endpoint(name, "p", 1, name, "", "m", "r", "t", 99999, 100, 32, 32) for name in "abc")
@@ -98,7 +98,7 @@ def test_sessions_spread_by_slots_and_only_those_of_a_lost_group_move():
 
 
 def test_another_process_computes_the_same_hashes():
-    code = f"from infctl.domain.routing.prefix import *; print(block_hashes(range({10 * BLOCK})), namespace('x'))"
+    code = f"from infctl.domain.routing.cache.prefix import *; print(block_hashes(range({10 * BLOCK})), namespace('x'))"
     process = subprocess.run([sys.executable, "-c", code], env={"PYTHONHASHSEED": "7"}, capture_output=True, text=True)
     assert process.stdout == f"{BLOCKS} {namespace('x')}\n"
 

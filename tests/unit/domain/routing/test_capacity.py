@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from infctl.domain.errors import NotFound
-from infctl.domain.routing.capacity import LostStream, Survivor, absorb
-from infctl.domain.routing.headroom import GroupUsage, Headroom, headroom
+from infctl.domain.routing.moves.capacity import LostStream, Survivor, absorb
+from infctl.domain.routing.moves.headroom import GroupUsage, Headroom, headroom
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import NodeStatus
 from infctl.store.records.gateways import GatewayRecord, LaunchLoad

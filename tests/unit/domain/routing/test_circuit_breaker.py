@@ -2,7 +2,7 @@
 
 import pytest
 
-from infctl.domain.routing.circuit_breaker import (
+from infctl.domain.routing.health.circuit_breaker import (
     FAILURES_TO_OPEN,
     FIRST_OPEN_SECONDS,
     MAX_OPEN_SECONDS,

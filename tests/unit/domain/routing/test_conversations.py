@@ -5,9 +5,9 @@ import itertools
 import pytest
 
 from infctl.domain.engine.settings import cache_tokens
-from infctl.domain.routing import conversation_table
-from infctl.domain.routing.conversation_table import Conversation, ConversationTable, Residents
-from infctl.domain.routing.conversations import Cache, Wait, choose_target, list_due, must_wait, repays_move
+from infctl.domain.routing.cache import conversation_table
+from infctl.domain.routing.cache.conversation_table import Conversation, ConversationTable, Residents
+from infctl.domain.routing.cache.conversations import Cache, Wait, choose_target, list_due, must_wait, repays_move
 from infctl.domain.value import replace
 
 NOW = 1000.0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from infctl.domain.routing.load_limit import Crash, find_evidence, lower_limit
+from infctl.domain.routing.blame.load_limit import Crash, find_evidence, lower_limit
 
 
 def make_crashes(loads, is_out_of_memory=False):

@@ -7,8 +7,8 @@ import pytest
 from infctl.domain.ids import Epoch, engine_rid, room_of
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.operations.disruption import count_complete_workers
-from infctl.domain.routing.admission import AdmissionLimits, Priority, count_free
 from infctl.domain.routing.pairs import Route, complete, route, serving, undivided
+from infctl.domain.routing.queues.admission import AdmissionLimits, Priority, count_free
 from infctl.domain.routing.selection import NoRoute, Requirements
 
 

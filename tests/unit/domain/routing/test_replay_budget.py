@@ -1,8 +1,8 @@
 """The replay budget: how much recovery runs at once, and when a replay cannot meet its deadline."""
 
 from infctl.domain.model import Endpoint
-from infctl.domain.routing.admission import Priority
-from infctl.domain.routing.replay_budget import BestRate, fits, in_time, update_rate, urgency
+from infctl.domain.routing.queues.admission import Priority
+from infctl.domain.routing.queues.replay_budget import BestRate, fits, in_time, update_rate, urgency
 from infctl.domain.routing.selection import Requirements, pick
 
 

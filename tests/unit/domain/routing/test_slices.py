@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from infctl.domain.routing.slices import Caching, Context, Round, Source, Step, decide
+from infctl.domain.routing.moves.slices import Caching, Context, Round, Source, Step, decide
 from infctl_daemon.gateway.request.generation import PromptImage
-from infctl_daemon.gateway.scheduler.slice_request import find_cut
+from infctl_daemon.gateway.scheduler.moves.slice_request import find_cut
 
 LOST = Context(Source.LOST, Caching.SLICES, tokens=120_000)
 HEALTHY = replace(LOST, source=Source.HEALTHY)

@@ -6,7 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from infctl.domain.request.events import Break
-from infctl.domain.routing.partition import COOLDOWN_SECONDS, HOLD_SECONDS, SIMULTANEOUS_SECONDS, PartitionDetector
+from infctl.domain.routing.health.partition import (
+    COOLDOWN_SECONDS,
+    HOLD_SECONDS,
+    SIMULTANEOUS_SECONDS,
+    PartitionDetector,
+)
 from infctl_daemon.gateway.health import quarantine as module
 from infctl_daemon.gateway.health.quarantine import Quarantine
 from infctl_daemon.gateway.routing.launch_health import HEALTHY

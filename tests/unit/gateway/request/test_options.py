@@ -2,7 +2,7 @@
 
 import pytest
 
-from infctl.domain.routing.admission import Priority
+from infctl.domain.routing.queues.admission import Priority
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request.options import JournalMode, RequestOptions, read_options
 

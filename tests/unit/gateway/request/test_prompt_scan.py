@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from infctl.domain.routing.prefix import block_hashes
+from infctl.domain.routing.cache.prefix import block_hashes
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request import prompt_scan
 from infctl_daemon.gateway.request.generation import GenerationRequest

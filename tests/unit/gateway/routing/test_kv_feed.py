@@ -6,7 +6,7 @@ import time
 import msgspec
 import pytest
 
-from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
+from infctl.domain.routing.cache.prefix import BLOCK, block_hashes, namespace
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.metrics import KV_UPDATES
 from infctl_daemon.gateway.routing.kv_feed import START

@@ -3,8 +3,8 @@
 import pytest
 
 from infctl.domain.model import Endpoint
-from infctl.domain.routing.admission import AdmissionLimits, Priority, count_free
-from infctl.domain.routing.peer_load import ALONE, PeerLoad
+from infctl.domain.routing.queues.admission import AdmissionLimits, Priority, count_free
+from infctl.domain.routing.queues.peer_load import ALONE, PeerLoad
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.routing.table import RoutingTable

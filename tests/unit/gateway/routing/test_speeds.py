@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from infctl.domain.request.replay import Sampling
-from infctl.domain.routing.decode_speed import is_worth_moving
+from infctl.domain.routing.health.decode_speed import is_worth_moving
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.speeds import DecodeSpeeds

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from infctl.domain.routing.circuit_breaker import CircuitBreaker
-from infctl.domain.routing.peer_load import PeerLoad
+from infctl.domain.routing.health.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.queues.peer_load import PeerLoad
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, Liveness
 from infctl_daemon.gateway.routing.table import MAX_FAULTS, RoutingTable

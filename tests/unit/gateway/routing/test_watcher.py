@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl.domain.model import EndpointState
-from infctl.domain.routing.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.health.circuit_breaker import CircuitBreaker
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys

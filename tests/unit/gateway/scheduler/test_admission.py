@@ -10,14 +10,14 @@ import pytest
 
 from infctl.domain.model import Endpoint, EndpointState
 from infctl.domain.request.events import ErrorType
-from infctl.domain.routing.admission import RANK, AdmissionLimits, Priority, QueueKey
 from infctl.domain.routing.candidates import Candidates
-from infctl.domain.routing.fair_queue import Tenant, Waiter
-from infctl.domain.routing.peer_load import ALONE
-from infctl.domain.routing.slots import MeanStream
+from infctl.domain.routing.queues.admission import RANK, AdmissionLimits, Priority, QueueKey
+from infctl.domain.routing.queues.fair_queue import Tenant, Waiter
+from infctl.domain.routing.queues.peer_load import ALONE
+from infctl.domain.routing.queues.slots import MeanStream
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
+from infctl_daemon.gateway.scheduler.queues.admission import Admission
+from infctl_daemon.gateway.scheduler.queues.slot_queue import SlotQueue
 
 QUEUE_KEY = QueueKey("m")
 BOUNDS = AdmissionLimits(streams=100, wait=20.0, for_recovery=0.0, for_interactive=0.0)

@@ -16,17 +16,17 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.phases import Phase
 from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
-from infctl.domain.routing.admission import Priority
+from infctl.domain.routing.queues.admission import Priority
 from infctl.store.records.cluster import FaultNotice
 from infctl.store.records.poison import PoisonRecord
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.routing.load import ClusterLoad
-from infctl_daemon.gateway.scheduler import failover as module
-from infctl_daemon.gateway.scheduler.failover import Failover
-from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
-from infctl_daemon.gateway.scheduler.suspects import Suspects
-from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
+from infctl_daemon.gateway.scheduler.blame import failover as module
+from infctl_daemon.gateway.scheduler.blame.failover import Failover
+from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
+from infctl_daemon.gateway.scheduler.blame.verdict_store import VerdictStore
+from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.queues.replay_queue import ReplayQueue
 from tests.unit.gateway.delivery.test_readers import context
 
 E2 = Epoch(1, 2)

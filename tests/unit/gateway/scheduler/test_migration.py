@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import msgspec
 
 from infctl.store.records.cluster import EndpointRecord
-from infctl_daemon.gateway.scheduler.migration import Migrator
+from infctl_daemon.gateway.scheduler.moves.migration import Migrator
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
 ENDPOINT = EndpointRecord(

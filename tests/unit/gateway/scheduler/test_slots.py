@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from infctl.domain.routing.admission import RANK, Priority
-from infctl.domain.routing.peer_load import PeerLoad
-from infctl.domain.routing.slots import Demand
+from infctl.domain.routing.queues.admission import RANK, Priority
+from infctl.domain.routing.queues.peer_load import PeerLoad
+from infctl.domain.routing.queues.slots import Demand
 from infctl.store.records.cluster import EndpointRecord, Secret
 from tests.support.clusters.in_process import in_process
 

@@ -1,0 +1,1 @@
+"""Follows which worker has which prompt in its cache."""

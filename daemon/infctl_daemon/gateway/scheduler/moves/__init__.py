@@ -1,0 +1,1 @@
+"""Moves streams and conversations between workers, and prepares their targets."""

@@ -1,0 +1,1 @@
+"""Admits requests, and holds them until a worker can start them."""

@@ -1,0 +1,1 @@
+"""What is in which worker's cache, and which conversations may stay there."""

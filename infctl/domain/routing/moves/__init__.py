@@ -1,0 +1,1 @@
+"""Decides how a context reaches another worker, and estimates what that takes."""
