@@ -9,6 +9,7 @@ from operator import or_
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import msgspec
 
 from infctl.config.documents.drill import DrillDocument
@@ -124,3 +125,9 @@ def _rename_classes(value: Any, names: dict[str, str]) -> Any:
         head = _REF if value.startswith(_REF) else ""
         return head + names.get(value[len(head) :], value[len(head) :])
     return value
+
+
+def shipped(name: str) -> Any:
+    schema = json.loads((FOLDER / name).read_text())
+    jsonschema.Draft202012Validator.check_schema(schema)
+    return jsonschema.Draft202012Validator(schema)

@@ -1,5 +1,6 @@
 """Runs `infctl` with pipes or on a terminal, and captures what a user would see."""
 
+import asyncio
 import os
 import pty
 import select
@@ -7,8 +8,12 @@ import subprocess
 import sys
 import termios
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+from tests.support.processes.command import DEFAULT_SIGINT
 
 INFCTL = (sys.executable, "-m", "infctl.cli.entry")
 COLUMNS = 240  # wide enough that longer names on another machine wrap no line
@@ -63,3 +68,36 @@ class Shell:
             process.wait()
             os.close(master)
             os.close(slave)
+
+
+def doctor(*words: str, **env: str) -> subprocess.CompletedProcess[str]:
+    clean = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
+    argv = [sys.executable, "-m", "infctl.cli.entry", "node", "doctor", *words]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=50, env={**clean, **env})
+
+
+@asynccontextmanager
+async def infctl(endpoint: str, cluster_name: str, *words: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """The command while it runs, ended when the context is left."""
+    env = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
+    env |= {"INFCTL_ENDPOINTS": endpoint, "INFCTL_CLUSTER": cluster_name, "TZ": "UTC"}
+    process = await asyncio.create_subprocess_exec(
+        *(*DEFAULT_SIGINT, sys.executable, "-m", "infctl.cli.entry", *words),
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env=env,
+    )  # fmt: skip
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()
+
+
+async def line(process: asyncio.subprocess.Process) -> str:
+    """The next one it prints. A command that ended instead fails the test with what it said."""
+    assert process.stdout is not None
+    async with asyncio.timeout(60):
+        if raw := await process.stdout.readline():
+            return raw.decode().rstrip("\n")
+        _, err = await process.communicate()
+    raise AssertionError(f"it ended with {process.returncode}: {err.decode()}")

@@ -1,34 +1,11 @@
 """`infctl apply`: outcomes, validation before the first write, and preservation of unknown fields."""
 
-import asyncio
 import json
 from pathlib import Path
 
-from infctl.adapters.etcd import EtcdStore
-from infctl.ports.store import KeyValue
 from infctl.store.keys import Keys
+from tests.cli.stored_specs import GROUP, POOL, stored_kv
 from tests.support.processes.command import Run
-
-POOL = "apiVersion: infctl/v1\nkind: Pool\nmetadata: {name: p}\nspec: {model: m}\n"
-GROUP = """\
-apiVersion: infctl/v1
-kind: Group
-metadata: {name: g}
-spec: {pool: p, node: n, engine: sim, modelPath: /m, maxRunning: 4, maxQueued: 8}
-"""
-
-
-def stored_kv(endpoint: str, key: str, value: bytes | None = None) -> KeyValue | None:
-    async def put_and_get() -> KeyValue | None:
-        store = EtcdStore([endpoint])
-        try:
-            if value is not None:
-                await store.put(key, value)
-            return await store.get(key)
-        finally:
-            await store.close()
-
-    return asyncio.run(put_and_get())
 
 
 def test_default_canary_prompt_changes_no_existing_pool(infctl: Run, endpoint: str) -> None:

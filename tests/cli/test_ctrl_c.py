@@ -7,8 +7,8 @@ from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import Generation, LaunchRecord
 from tests.cli.conftest import LAUNCH, K, cluster
-from tests.cli.test_watch import infctl as started
-from tests.cli.test_watch import line
+from tests.cli.shell import infctl as started
+from tests.cli.shell import line
 from tests.support.store.etcd import store_on
 
 

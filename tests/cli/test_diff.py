@@ -8,9 +8,9 @@ import yaml
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.keys import Keys
+from tests.cli.golden_files import golden
 from tests.cli.schemas import FOLDER
-from tests.cli.test_apply import stored_kv
-from tests.cli.test_get import golden
+from tests.cli.stored_specs import stored_kv
 from tests.support.processes.command import Run
 
 POOL = "apiVersion: infctl/v1\nkind: Pool\nmetadata: {name: p}\nspec: {model: m, minReady: 1}\n"

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.cli.test_schemas import shipped
+from tests.cli.schemas import shipped
 from tests.support.processes.command import Run
 
 

@@ -12,8 +12,8 @@ from infctl.store.records.controller import RolloutControl
 from infctl.store.spec_hash import template_hash
 from infctl.tui.actions import BY_KEY, plans
 from infctl.view.kinds import Kind
-from tests.cli.test_apply import GROUP
-from tests.cli.test_rollout import TEMPLATED, RolloutCluster, version
+from tests.cli.rollout_cluster import TEMPLATED, RolloutCluster, version
+from tests.cli.stored_specs import GROUP
 
 
 @pytest.fixture

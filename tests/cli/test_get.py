@@ -1,25 +1,15 @@
 """`infctl get`: golden tables and documents."""
 
 import json
-import os
 import re
-from pathlib import Path
 
 import pytest
 import yaml
 
+from tests.cli.golden_files import GOLDEN, golden
 from tests.support.processes.command import Run
 
-GOLDEN = Path(__file__).parent / "golden"
 KINDS = ["nodes", "gpus", "pools", "groups", "endpoints", "streams", "gateways", "events"]
-
-
-def golden(name: str, text: str) -> None:
-    """Compare with the file; INFCTL_UPDATE_GOLDEN=1 writes it instead."""
-    path = GOLDEN / name
-    if os.environ.get("INFCTL_UPDATE_GOLDEN"):
-        path.write_text(text)
-    assert text == path.read_text()
 
 
 def mask_volatile(text: str) -> str:

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,24 +12,11 @@ from typer._click import Context
 from infctl.cli import complete, pages
 from infctl.cli.app import build
 from infctl.cli.tree import LazyGroup
+from tests.cli.command_tree import all_commands
 from tests.cli.completion_data import text_of, vocabulary
 from tests.support.processes.command import Run
 
 FOLDER = Path(pages.__file__).parent / "help"
-
-
-def commands(tree: Any, parent: Context | None = None) -> Iterator[tuple[list[str], Any, Context]]:
-    """Every command of the tree, with the words that lead to it."""
-    context = Context(tree, parent=parent, info_name=tree.name, terminal_width=pages.WIDTH, **tree.context_settings)
-    words = context.command_path.split()[1:]
-    yield words, tree, context
-    if isinstance(tree, LazyGroup):
-        for word in tree.list_commands(context):
-            yield from commands(tree.get_command(context, word), context)
-
-
-def all_commands() -> list[tuple[list[str], Any, Context]]:
-    return list(commands(build()))
 
 
 @pytest.mark.parametrize(

@@ -17,14 +17,9 @@ from infctl.domain.errors import InfctlError
 from infctl.view.doctor.host_report import HostCheckView, hints, host_report, rows
 from infctl_daemon.proc import procfs
 from tests.cli.schemas import FOLDER
+from tests.cli.shell import doctor
 
 GPU = {"index": 0, "pci": "00000000:1b:00", "uuid": "GPU-a", "name": "H200", "owners": [], "recovery_action": 0}
-
-
-def doctor(*words: str, **env: str) -> subprocess.CompletedProcess[str]:
-    clean = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
-    argv = [sys.executable, "-m", "infctl.cli.entry", "node", "doctor", *words]
-    return subprocess.run(argv, capture_output=True, text=True, timeout=50, env={**clean, **env})
 
 
 @pytest.fixture

@@ -8,17 +8,11 @@ from typing import Any
 import jsonschema
 import pytest
 
-from tests.cli.schemas import FOLDER, schemas, text_of
+from tests.cli.schemas import FOLDER, schemas, shipped, text_of
 from tests.support.processes.command import Run
 
 GOLDEN = Path(__file__).parent / "golden"
 SCHEMAS = schemas()
-
-
-def shipped(name: str) -> Any:
-    schema = json.loads((FOLDER / name).read_text())
-    jsonschema.Draft202012Validator.check_schema(schema)
-    return jsonschema.Draft202012Validator(schema)
 
 
 @pytest.mark.parametrize("name", sorted(SCHEMAS))

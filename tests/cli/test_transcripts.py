@@ -18,8 +18,8 @@ import pytest_asyncio
 from infctl.cli.tree import LazyGroup
 from infctl.store.records.cluster import GroupStatus
 from infctl.store.records.gateways import GatewayRecord
+from tests.cli.command_tree import all_commands
 from tests.cli.shell import CommandOutput, Shell
-from tests.cli.test_help import all_commands
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.lenient_timers import lenient_timers

@@ -13,7 +13,7 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 from infctl.view.kinds import Kind
-from tests.cli.test_schemas import shipped
+from tests.cli.schemas import shipped
 from tests.support.store.etcd import store_on
 
 KEYS = Keys("verdicts")

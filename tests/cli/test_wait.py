@@ -7,7 +7,7 @@ import pytest
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from tests.cli.conftest import K, cluster
-from tests.cli.test_watch import infctl as started
+from tests.cli.shell import infctl as started
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 

@@ -1,13 +1,8 @@
 """`--watch`: the initial objects, then each change once, as a table and as JSON lines."""
 
-import asyncio
 import json
-import os
 import signal
-import sys
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import jsonschema
@@ -21,37 +16,11 @@ from infctl.store.records.cluster import GroupStatus, StreamRecord
 from infctl.store.stamp import now_text
 from tests.cli.conftest import K, cluster
 from tests.cli.schemas import FOLDER
-from tests.support.processes.command import DEFAULT_SIGINT, Run
+from tests.cli.shell import infctl, line
+from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 
 LINE = jsonschema.Draft202012Validator(json.loads((FOLDER / "watch-line.json").read_text()))
-
-
-@asynccontextmanager
-async def infctl(endpoint: str, cluster_name: str, *words: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """The command while it runs, ended when the context is left."""
-    env = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
-    env |= {"INFCTL_ENDPOINTS": endpoint, "INFCTL_CLUSTER": cluster_name, "TZ": "UTC"}
-    process = await asyncio.create_subprocess_exec(
-        *(*DEFAULT_SIGINT, sys.executable, "-m", "infctl.cli.entry", *words),
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env=env,
-    )  # fmt: skip
-    try:
-        yield process
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.communicate()
-
-
-async def line(process: asyncio.subprocess.Process) -> str:
-    """The next one it prints. A command that ended instead fails the test with what it said."""
-    assert process.stdout is not None
-    async with asyncio.timeout(60):
-        if raw := await process.stdout.readline():
-            return raw.decode().rstrip("\n")
-        _, err = await process.communicate()
-    raise AssertionError(f"it ended with {process.returncode}: {err.decode()}")
 
 
 async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import httpx
+import pytest
 
 from infctl.adapters.free_port import free_port
 from infctl_daemon.engine.plugin import provide
@@ -46,6 +47,7 @@ _SGLANG = [
     "--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--dist-timeout", "60", "--enable-cache-report",
     "--enable-custom-logit-processor",
 ]  # fmt: skip
+real_engine = pytest.mark.parametrize("kind", ["sglang"], indirect=True)
 
 
 def command(kind: str, model: Path, port: int, flags: Sequence[str] = ()) -> list[str]:
@@ -207,3 +209,30 @@ def start(kind: str, model: Path, folder: Path, *, ranks: int = 1, diagnostics: 
     engine = launch(kind, model, folder, "--tp", str(ranks), diagnostics=diagnostics)
     wait_up(engine, "/ready", {"main", "detokenizer", *map(str, range(ranks))})
     return engine
+
+
+async def answers(engine: Engine, path: str, seconds: float = 20.0) -> int | None:
+    """Status of a GET, None when it did not answer in time; raises ConnectError when the port refuses."""
+    async with engine.client(timeout=seconds) as client:
+        try:
+            return (await client.get(path)).status_code
+        except httpx.ReadTimeout, httpx.RemoteProtocolError, httpx.ReadError:
+            return None
+
+
+async def refuses(engine: Engine) -> bool:
+    try:
+        await answers(engine, "/ready", 2.0)
+    except httpx.ConnectError, httpx.ConnectTimeout:
+        return True
+    return False
+
+
+async def ended(engine: Engine) -> bool:
+    return engine.process.poll() is not None and not engine.survivors()
+
+
+async def fresh(engine: Engine) -> None:
+    """A warm prefix cache may change a near-tie of the real engine: each run begins with an empty one."""
+    async with engine.admin() as admin:
+        assert (await admin.post("/flush_cache")).status_code == 200

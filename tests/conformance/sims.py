@@ -1,5 +1,7 @@
 """Starts simulated engines with custom flags, for behaviour that only the simulator can show."""
 
+import asyncio
+import json
 import subprocess
 import sys
 import time
@@ -68,3 +70,22 @@ def wait_gone(sim: Sim, seconds: float = 45.0) -> int:
         assert time.monotonic() < deadline, sim.survivors()
         time.sleep(0.02)
     return int(sim.process.returncode)
+
+
+async def watch(sim: Sim, n: int = 60, seconds: float = 40.0, flowing: asyncio.Event | None = None) -> tuple[int, bool]:
+    """Tokens received of a stream of n, and whether it ended well. Sets `flowing` when the first have come."""
+    body = {**BODY, "sampling_params": {**GREEDY, "max_new_tokens": n}}
+    received = 0
+    async with asyncio.timeout(seconds), httpx.AsyncClient(timeout=seconds) as client:
+        try:
+            async with client.stream("POST", sim.url + "/generate", json=body) as response:
+                async for line in response.aiter_lines():
+                    if line == "data: [DONE]":
+                        return received, True
+                    if line:
+                        received = len(json.loads(line[6:])["output_ids"])
+                        if flowing and received > 5:
+                            flowing.set()
+        except httpx.HTTPError:
+            pass
+    return received, False

@@ -16,6 +16,12 @@ from tests.support.clients.stream_client import PATIENCE
 _numbers = itertools.count(1)
 
 PROMPT = "the worker sends tokens before the deadline"
+ABORTED = {"type": "abort", "message": "Aborted", "status_code": None, "err_type": None}
+CUT = ["id", "finish_reason", "weight_version", "e2e_latency", "weight_versions", "completion_tokens"]
+CUT += ["response_sent_to_client_ts"]
+HEAD = ["id", "finish_reason", "prompt_tokens", "weight_version", "num_retractions", "reasoning_tokens"]
+HEAD += ["completion_tokens", "cached_tokens"]
+TAIL = ["cached_tokens_details", "dp_rank"]
 
 
 def fresh_rid(name: str = "case") -> str:
@@ -149,3 +155,24 @@ async def quiet(engine: Engine) -> None:
         return load["num_running_reqs"] == 0 and load["num_waiting_reqs"] == 0
 
     await until(idle, 30, "the engine is idle")
+
+
+async def abort(engine: Engine, **fields: object) -> None:
+    async with engine.admin() as client:
+        answer = await client.post("/abort_request", json=fields)
+    assert (answer.status_code, answer.content) == (200, b"")
+
+
+def after(n: int, engine: Engine, rid: str):
+    async def on_frame(count: int) -> None:
+        if count == n:
+            await abort(engine, rid=rid)
+
+    return on_frame
+
+
+async def ask(engine: Engine, path: str, **body: Any) -> dict[str, Any]:
+    async with engine.client() as client:
+        answer = await client.post(path, json=body)
+    assert answer.status_code == 200, answer.text
+    return dict(answer.json())

@@ -6,25 +6,21 @@ import time
 import httpx
 
 from tests.conformance.engines import MAX_QUEUED, MAX_RUNNING, Engine
-from tests.conformance.streams import Stream, body, call, finish_of, fresh_rid, loads, quiet, stream, until
-
-ABORTED = {"type": "abort", "message": "Aborted", "status_code": None, "err_type": None}
-CUT = ["id", "finish_reason", "weight_version", "e2e_latency", "weight_versions", "completion_tokens"]
-CUT += ["response_sent_to_client_ts"]
-
-
-async def abort(engine: Engine, **fields: object) -> None:
-    async with engine.admin() as client:
-        answer = await client.post("/abort_request", json=fields)
-    assert (answer.status_code, answer.content) == (200, b"")
-
-
-def after(n: int, engine: Engine, rid: str):
-    async def on_frame(count: int) -> None:
-        if count == n:
-            await abort(engine, rid=rid)
-
-    return on_frame
+from tests.conformance.streams import (
+    ABORTED,
+    CUT,
+    Stream,
+    abort,
+    after,
+    body,
+    call,
+    finish_of,
+    fresh_rid,
+    loads,
+    quiet,
+    stream,
+    until,
+)
 
 
 async def test_abort_of_a_running_request_ends_its_stream_at_once(engine: Engine):

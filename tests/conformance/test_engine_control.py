@@ -8,8 +8,7 @@ import httpx
 import pytest
 
 from tests.conformance.engines import REVISION, Engine
-from tests.conformance.streams import body, call, fresh_rid, loads, quiet, stream, until, wait_for_stall
-from tests.conformance.test_engine_abort import ABORTED, abort
+from tests.conformance.streams import ABORTED, abort, body, call, fresh_rid, loads, quiet, stream, until, wait_for_stall
 
 PAUSED = {"message": "Generation paused successfully.", "status": "ok"}
 CONTINUED = {"message": "Generation continued successfully.", "status": "ok"}

@@ -4,11 +4,8 @@ import json
 from itertools import pairwise
 
 from tests.conformance.engines import REVISION, Engine
-from tests.conformance.streams import body, call, fresh_rid, stream
+from tests.conformance.streams import HEAD, TAIL, body, call, fresh_rid, stream
 
-HEAD = ["id", "finish_reason", "prompt_tokens", "weight_version", "num_retractions", "reasoning_tokens"]
-HEAD += ["completion_tokens", "cached_tokens"]
-TAIL = ["cached_tokens_details", "dp_rank"]
 MIDDLE = HEAD + TAIL
 FIRST = [*MIDDLE, "response_sent_to_client_ts"]
 LAST = [*HEAD, "weight_versions", *TAIL, "e2e_latency"]

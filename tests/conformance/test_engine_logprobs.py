@@ -7,9 +7,21 @@ from typing import Any
 import pytest
 
 from tests.conformance.engines import Engine
-from tests.conformance.streams import Stream, body, call, fresh_rid, loads, stream, until
-from tests.conformance.test_engine_abort import ABORTED, CUT, abort, after
-from tests.conformance.test_engine_frames import HEAD, TAIL
+from tests.conformance.streams import (
+    ABORTED,
+    CUT,
+    HEAD,
+    TAIL,
+    Stream,
+    abort,
+    after,
+    body,
+    call,
+    fresh_rid,
+    loads,
+    stream,
+    until,
+)
 
 TOLERANCE = {"sim": 0.0, "sglang": 0.2}  # prefill and decode do not round alike in the real one
 LISTS = ["input_token_logprobs", "output_token_logprobs", "output_token_logprobs_length"]

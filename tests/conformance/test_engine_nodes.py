@@ -19,9 +19,8 @@ from infctl.adapters.free_port import free_port
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.runtime import log
-from tests.conformance.engines import CONTEXT, Engine, launch, wait_up
+from tests.conformance.engines import CONTEXT, Engine, answers, ended, launch, refuses, wait_up
 from tests.conformance.streams import body, call, quiet, stream, until, wait_for_stall
-from tests.conformance.test_process_faults import answers, ended, refuses
 from tests.support.engines.real_engine import SGLANG_MODEL
 from tests.support.network.certs import HAVE_OPENSSL, Authority, shown_at
 

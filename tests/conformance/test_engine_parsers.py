@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from tests.conformance.engines import Engine
+from tests.conformance.streams import ask
 
 TOOLS = [
     {
@@ -19,13 +20,6 @@ TOOLS = [
 GOOD = '<tool_call>\n{"name": "wait", "arguments": {"a":1}}\n</tool_call>'
 CODER = "<tool_call>\n<function=look>\n<parameter=where>\nhere\n</parameter>\n<parameter=far>\n3\n</parameter>\n"
 CODER += "</function>\n</tool_call>"
-
-
-async def ask(engine: Engine, path: str, **body: Any) -> dict[str, Any]:
-    async with engine.client() as client:
-        answer = await client.post(path, json=body)
-    assert answer.status_code == 200, answer.text
-    return dict(answer.json())
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,9 @@ import pytest
 import pytest_asyncio
 
 from tests.conformance.engines import ADMIN_KEY, API_KEY, CONTEXT, MAX_QUEUED, MAX_RUNNING, NAME, Engine
+from tests.conformance.gateway_process import gateway
 from tests.conformance.streams import PROMPT, fresh_rid, quiet, until
-from tests.conformance.test_gateway_on_engine import gateway
-from tests.faults.gateway.test_access import write_keys_file
+from tests.support.clusters.api_keys import write_keys_file
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),

@@ -4,9 +4,8 @@ import httpx
 import pytest
 
 from tests.conformance.bodies import END
-from tests.conformance.engines import NAME
-from tests.conformance.test_gateway_fields import real_engine
-from tests.conformance.test_gateway_on_engine import gateway
+from tests.conformance.engines import NAME, real_engine
+from tests.conformance.gateway_process import gateway
 
 pytestmark = pytest.mark.sglang
 

@@ -9,9 +9,8 @@ from tokenizers import Tokenizer
 from infctl.domain.parsing.strict_calls import SYNTAXES, structural_tag, syntax_of
 from infctl.domain.parsing.tool_formats import remote_name
 from tests.conformance.bodies import END
-from tests.conformance.engines import MAX_RUNNING
-from tests.conformance.test_engine_parsers import ask
-from tests.conformance.test_gateway_fields import real_engine
+from tests.conformance.engines import MAX_RUNNING, real_engine
+from tests.conformance.streams import ask
 from tests.support.engines.real_engine import SGLANG_MODEL
 
 pytestmark = [pytest.mark.sglang, pytest.mark.long]

@@ -3,8 +3,8 @@
 import httpx
 import pytest
 
-from tests.conformance.engines import NAME
-from tests.conformance.test_gateway_on_engine import fresh, gateway
+from tests.conformance.engines import NAME, fresh
+from tests.conformance.gateway_process import gateway
 
 
 def text(content):

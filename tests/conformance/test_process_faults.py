@@ -12,31 +12,10 @@ import time
 import httpx
 import pytest
 
-from tests.conformance.engines import HEALTH_TIMEOUT, Engine
+from tests.conformance.engines import HEALTH_TIMEOUT, Engine, answers, ended, refuses
 from tests.conformance.streams import body, call, loads, quiet, stream, until, wait_for_stall
 
 STILL_SECONDS = 2.0
-
-
-async def answers(engine: Engine, path: str, seconds: float = 20.0) -> int | None:
-    """Status of a GET, None when it did not answer in time; raises ConnectError when the port refuses."""
-    async with engine.client(timeout=seconds) as client:
-        try:
-            return (await client.get(path)).status_code
-        except httpx.ReadTimeout, httpx.RemoteProtocolError, httpx.ReadError:
-            return None
-
-
-async def refuses(engine: Engine) -> bool:
-    try:
-        await answers(engine, "/ready", 2.0)
-    except httpx.ConnectError, httpx.ConnectTimeout:
-        return True
-    return False
-
-
-async def ended(engine: Engine) -> bool:
-    return engine.process.poll() is not None and not engine.survivors()
 
 
 @pytest.mark.parametrize("rank", ["0", "1"])

@@ -15,7 +15,7 @@ import pytest
 from infctl_daemon.engine.sim import argv
 from infctl_daemon.engine.sim.api.faults import parse
 from infctl_daemon.proc import procfs
-from tests.conformance.sims import BODY, GREEDY, Sim, Start, launch, wait_gone, wait_ready
+from tests.conformance.sims import BODY, GREEDY, Sim, Start, launch, wait_gone, wait_ready, watch
 from tests.support.clients.stream_client import until
 
 
@@ -33,25 +33,6 @@ def sim(lasting: Sim) -> Iterator[Sim]:
     yield lasting
     lasting.fault(kind="clear")
     wait_ready(lasting)
-
-
-async def watch(sim: Sim, n: int = 60, seconds: float = 40.0, flowing: asyncio.Event | None = None) -> tuple[int, bool]:
-    """Tokens received of a stream of n, and whether it ended well. Sets `flowing` when the first have come."""
-    body = {**BODY, "sampling_params": {**GREEDY, "max_new_tokens": n}}
-    received = 0
-    async with asyncio.timeout(seconds), httpx.AsyncClient(timeout=seconds) as client:
-        try:
-            async with client.stream("POST", sim.url + "/generate", json=body) as response:
-                async for line in response.aiter_lines():
-                    if line == "data: [DONE]":
-                        return received, True
-                    if line:
-                        received = len(json.loads(line[6:])["output_ids"])
-                        if flowing and received > 5:
-                            flowing.set()
-        except httpx.HTTPError:
-            pass
-    return received, False
 
 
 async def test_rank_dies_when_a_stream_has_so_many_tokens(start_sim: Start):

@@ -11,9 +11,8 @@ import pytest
 
 from infctl.adapters.free_port import free_port
 from tests.conformance.engines import children
-from tests.conformance.sims import Sim, Start, wait_gone, wait_ready
+from tests.conformance.sims import Sim, Start, wait_gone, wait_ready, watch
 from tests.conformance.streams import wait_for_stall
-from tests.conformance.test_sim_faults import watch
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 
 from infctl.adapters.etcd_binary import find_etcd
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.test_serve_on_gpus import SERVER
 from tests.support.clusters.serve import INFCTL, Home, serving
+from tests.support.clusters.serve_on_gpus import SERVER
 from tests.support.engines.fake_toolchain import write_cuda, write_wheel
 from tests.support.gpu import nvml
 from tests.support.processes.terminal import Terminal

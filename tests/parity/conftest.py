@@ -1,12 +1,9 @@
 """One preloaded SGLang, etcd and gateway for all tests of this folder. Each test starts its own engines."""
 
-import pytest
 import pytest_asyncio
 
-pytest.register_assert_rewrite("tests.parity.comparison")
-
-from tests.parity.rig import running_rig  # noqa: E402
-from tests.support.engines.real_engine import need_sglang  # noqa: E402
+from tests.parity.rig import running_rig
+from tests.support.engines.real_engine import need_sglang
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")

@@ -6,8 +6,8 @@ import pytest
 
 from tests.parity.call_syntax import Call
 from tests.parity.cases import CALL, SHELL
+from tests.parity.expected_answers import answers, assert_answer, families
 from tests.parity.families import GLM_47, QWEN_3, QWEN_CODER, family_of
-from tests.parity.test_corrections import answers, assert_answer, families
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 

@@ -6,8 +6,8 @@ import pytest
 
 from tests.parity.cases import ANSWER, CALL, ESCAPES, SHELL, TEXT
 from tests.parity.clients import APIS, Answer, Chat, Messages, Responses
+from tests.parity.expected_answers import with_and_without_plugin
 from tests.parity.families import END, LLAMA_3, QWEN_3, family_of
-from tests.parity.test_known_formats import with_and_without_plugin
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 

@@ -7,9 +7,8 @@ import pytest
 
 from tests.parity.call_syntax import JSON_LIST, Call
 from tests.parity.cases import ANSWER, CALL, ESCAPES, IN_ARGUMENTS, NAMED, SEVERAL_CALLS, SHELL, TEXT, TOOLS
-from tests.parity.clients import APIS, Answer, Chat
-from tests.parity.families import FAMILIES, GLM_47, QWEN_CODER, family_of
-from tests.parity.test_known_formats import with_and_without_plugin
+from tests.parity.expected_answers import answers, assert_answer, families, with_and_without_plugin
+from tests.parity.families import GLM_47, QWEN_CODER, family_of
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 
@@ -34,39 +33,9 @@ SET = replace(
     CALL, fields={"tools": [*TOOLS, {"type": "function", "function": {"name": "set", "parameters": PARAMETERS}}]}
 )
 NULLABLE = ("nullable", "optional", "count")
-ONE_PER_PARSER = list({family.tool_parser: family for family in reversed(FAMILIES)}.values())
 # Their calls end the turn, or their text has markers of its own.
 WITHOUT_PLAIN_TEXT = ("beam", "cohere_command4", "gigachat3", "gpt-oss", "inkling", "inkling2", "kimi_k3", "muse",
                       "response_template")  # fmt: skip
-
-
-def families(*quick):
-    """Return a family for each tool parser. CI runs those of the `quick` ones."""
-    return pytest.mark.parametrize(
-        "family",
-        [
-            pytest.param(family, marks=() if family.tool_parser in quick else pytest.mark.long)
-            for family in ONE_PER_PARSER
-        ],
-        ids=str,
-    )
-
-
-async def answers(rig, engine, case, output=None, **options):
-    """Dictate the output, and return the streamed and the whole answers."""
-    family = engine.model.family
-    await engine.dictate(output or case.output(family), **options)
-    apis = APIS if family is QWEN_CODER else [Chat]
-    replies = [await rig.ask(case.request(family), api, stream=stream) for api in apis for stream in (True, False)]
-    return [
-        replace(reply.answer, text=" ".join(reply.text.split()), reasoning=reply.reasoning.strip()) for reply in replies
-    ]
-
-
-async def assert_answer(rig, engine, case, output=None, **options):
-    expected = Answer(case.reasoning, " ".join(case.text.split()), case.calls, "tool_calls" if case.calls else "stop")
-    for answer in await answers(rig, engine, case, output, **options):
-        assert answer == expected
 
 
 def complete_calls(answer):

@@ -20,7 +20,7 @@ from infctl_daemon.gateway.protocols.sampling import StreamOptions
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.upstream.request import cache_salt
 from tests.conformance.bodies import CHAT, COMPLETION, GENERATE, SMALLEST, params
-from tests.conformance.test_gateway_fields import NOT_COMPARED, missing, outcome
+from tests.conformance.comparison import NOT_COMPARED, missing, outcome
 from tests.parity.families import END, QWEN_3
 from tests.support.engines.real_engine import is_sglang_0
 from tests.support.engines.sglang_source import MODELS, PROTOCOL, fields_of, read_source

@@ -17,11 +17,10 @@ from tests.parity.cases import (
     TEXT,
 )
 from tests.parity.clients import APIS, Answer
+from tests.parity.expected_answers import with_and_without_plugin
 from tests.parity.families import GEMMA_4, GLM_47, GPT_OSS, KIMI_K3, LLAMA_3, QWEN_4, QWEN_CODER, family_of
-from tests.parity.rig import CAPABILITIES
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
-with_and_without_plugin = pytest.mark.parametrize("capabilities", [CAPABILITIES, ()], ids=["plugin", "no plugin"])
 
 
 @with_and_without_plugin

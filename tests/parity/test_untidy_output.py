@@ -22,8 +22,8 @@ from infctl_daemon.gateway.routing.worker_rpc import WorkerResponse
 from tests.parity.cases import TOOLS
 from tests.parity.families import FAMILIES, QWEN_3
 from tests.parity.untidy import split, untidy_calls
-from tests.property.test_output_parsing import joined
-from tests.unit.gateway.delivery.test_readers import stream_of
+from tests.support.clients.parsed_output import joined
+from tests.unit.gateway.fake_streams import stream_of
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 

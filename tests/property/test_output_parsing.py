@@ -1,7 +1,7 @@
 """Reasoning, content and tool calls parse the same however the output is split into chunks."""
 
 import json
-from itertools import chain, pairwise
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.output import OutputParser, ParserOptions
+from tests.support.clients.parsed_output import finish, joined
 
 TOOLS = [{"type": "function", "function": {"name": name}} for name in ("look", "get_weather")]
 V3 = "<｜tool▁call▁begin｜>"
@@ -66,25 +67,6 @@ parsings = st.builds(
     forced=st.booleans(),
     stream_reasoning=st.booleans(),
 )
-
-
-def joined(batches: list[list[Delta]]) -> dict[str, Any]:
-    """What a client has after these."""
-    answer: dict[str, Any] = {"reasoning": "", "content": "", "calls": []}
-    for kind, text in chain.from_iterable(batches):
-        assert text
-        if kind == "call":
-            answer["calls"].append((text, ""))
-        elif kind == "arguments":
-            name, earlier = answer["calls"].pop()
-            answer["calls"].append((name, earlier + text))
-        else:
-            answer["content" if kind == "text" else kind] += text
-    return answer
-
-
-def finish(parser: OutputParser) -> list[Delta]:
-    return parser.flush() + parser.finish(is_cut=False)
 
 
 def read(parsing: ParserOptions, pieces: list[str]) -> dict[str, Any]:

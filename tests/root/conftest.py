@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.fakes.hub_model import hub  # noqa: F401
 from tests.support.needs import need
 from tests.support.processes.freezer import Freezer, a_freezer, freezers
 from tests.support.processes.real_systemd import RealSystemd, real_systemd, why_not

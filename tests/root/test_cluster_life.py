@@ -17,11 +17,12 @@ from msgspec.structs import replace
 
 from infctl.client.hosts.tokens import parse_token
 from infctl.client.ops.auth_certs import Holder, issue, load_ca
-from tests.support.clusters.joined_hosts import JoinedHosts, read_blocks
+from tests.root.production_page import JOIN, POOL, kill_at, read_launches, read_section, until
+from tests.support.clusters.joined_hosts import JoinedHosts
 from tests.support.needs import need
 from tests.support.network import netns
 from tests.support.network.hosts import hosts
-from tests.support.processes.real_systemd import PROJECT, why_not
+from tests.support.processes.real_systemd import why_not
 from tests.support.store.etcd import BINARIES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
@@ -31,43 +32,13 @@ WORKER = "gpu-4"
 HOSTS = (*CONTROLS, WORKER)
 # --force, because the checkout may be where the gateway's user could not read it, which the booted systemd makes up for
 INIT = "infctl cluster init --force --certificate-lifetime 3m"
-JOIN = "infctl cluster join --force"
-POOL = read_blocks("start/production.md")[1].replace("engine: sglang", "engine: sim")
-POOL = POOL.replace("/opt/infctl/sglang/", "/opt/sglang/")
-POOL = POOL.replace(
-    "  replicas: 2\n", "  replicas: 2\n  placement: {useGpus: false}\n  rollout: {minHealthySeconds: 1}\n"
-)
 STEPS_TO_ETCD = ("etc/infctl/cluster.json", "etc/infctl/ca.pem", "etc/systemd/system/etcd.service")
 STEPS_AFTER_ETCD = ("etc/infctl/keys.yaml", "etc/systemd/system/infctl-noded.service")
-
-
-def read_section(title):
-    """Return the blocks of a section of the runbook, for root and with --force as above."""
-    page = (PROJECT / "docs/operate/runbooks/etcd-member.md").read_text()
-    section = page.split(f"\n## {title}\n")[1].partition("\n## ")[0].replace("sudo ", "")
-    section = section.replace('"$(command -v infctl)"', "infctl")
-    section = re.sub(r"cluster (join|restore)", r"\g<0> --force", section)
-    return re.findall(r"^```sh\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 
 
 REPLACE_HOST, JOIN_CONTROL = read_section("Replace a control host")
 (RECOVER_QUORUM,) = read_section("Recover from a lost quorum")
 (RESTORE,) = read_section("Restore a snapshot")
-
-
-def until(condition, what, every=1.0):
-    deadline = time.monotonic() + 240
-    while True:
-        with contextlib.suppress(httpx.TransportError):
-            if result := condition():
-                return result
-        assert time.monotonic() < deadline, what
-        time.sleep(every)
-
-
-def kill_at(site, host, command, file):
-    """Kill the command as soon as it has written the file."""
-    site.run(host, f"{command} & until test -e /{file}; do kill -0 $!; sleep 0.01; done; kill -KILL $!; ! wait $!")
 
 
 def wait_until_whole(site):
@@ -78,11 +49,6 @@ def wait_until_whole(site):
 
     until(is_whole, "three members and four hosts are up")
     until(lambda: all(site.complete(host, site.key).is_success for host in CONTROLS), "all gateways serve")
-
-
-def read_launches(site, on="gpu-1"):
-    endpoints = [item["status"] for item in site.get("get endpoints", on).get("items", [])]
-    return {endpoint["launch"]: endpoint["generation"] for endpoint in endpoints}
 
 
 def ask(site, host, port, path, *, token="", certificate=None):

@@ -1,41 +1,32 @@
 """A user with sudo sets up a control host and a worker from her home, changes their settings and upgrades them."""
 
 import contextlib
-import json
 import re
 
 import pytest
 
-from tests.root.test_cluster_life import POOL, until
-from tests.support.clusters.joined_hosts import read_blocks
+from tests.root.production_page import POOL, until
+from tests.root.settings_page import (
+    CERTIFICATE,
+    CONTROL,
+    HUB_TOKEN,
+    INIT,
+    JOIN,
+    UPGRADE,
+    WORKER,
+    give_certificate,
+    read_warnings,
+)
 from tests.support.clusters.sudo_hosts import IGNORE_RESET, NAME, PIPX_VENV, SudoHosts, build_environment, trust_only
 from tests.support.needs import need
 from tests.support.network import netns
-from tests.support.network.certs import Authority
 from tests.support.network.hosts import hosts
 from tests.support.processes.real_systemd import PROJECT, why_not
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900), IGNORE_RESET]
 
-CONTROL, WORKER = "gpu-1", "gpu-2"
-INIT, JOIN, _ = re.sub(" --install-sglang| *#.*", "", read_blocks("../README.md")[2]).splitlines()
-TOUR, CERTIFICATE, VALKEY, HUB_TOKEN = read_blocks("operate/settings.md")
-UPGRADE = read_blocks("operate/runbooks/upgrade.md")[0].splitlines()[1]
 LEAVE = f"sudo infctl cluster leave --confirm {CONTROL}"
 SECRET = "hf_not_a_real_token"
-
-
-def give_certificate(site, host):
-    """Return the CA of the company's certificate."""
-    company = Authority(site.folder / "company")
-    site.give(host, "chain.pem", company.issue("llm", host=f"DNS:{NAME}").read_text())
-    site.give(host, "key.pem", (company.folder / "llm.key").read_text())
-    return (company.folder / "ca.pem").read_text()
-
-
-def read_warnings(site, check):
-    checks = json.loads(site.as_amy(CONTROL, "infctl doctor -o json 2>/dev/null", code=None))["checks"]
-    return [entry["message"] for entry in checks if entry["check"] == check and entry["answer"] != "ok"]
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,8 @@ import tarfile
 import pytest
 
 from tests.compat.release import RELEASES
-from tests.root.test_cluster_life import POOL, until
-from tests.root.test_cluster_settings import CERTIFICATE, JOIN, UPGRADE, VALKEY, give_certificate, read_warnings
+from tests.root.production_page import POOL, until
+from tests.root.settings_page import CERTIFICATE, JOIN, UPGRADE, VALKEY, give_certificate, read_warnings
 from tests.support.clusters.joined_hosts import read_blocks
 from tests.support.clusters.sudo_hosts import IGNORE_RESET, NAME, SudoHosts, build_environment, trust_only
 from tests.support.needs import need

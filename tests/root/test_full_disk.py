@@ -7,18 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.controller.test_weights import push, run
-from tests.faults.node.test_hub_models import REPO, hub  # noqa: F401
 from tests.support.clients.stream_client import until
 from tests.support.clusters.templated import templated
 from tests.support.fakes.hub import CHUNK
+from tests.support.fakes.hub_model import REPO, push, run
 
 pytestmark = pytest.mark.root
 
 MOUNT = 'mkdir -p cache && mount -t tmpfs -o size=200m tmpfs cache && exec "$@"'
 
 
-async def test_the_download_stops_without_litter_and_succeeds_once_there_is_room(hub, tmp_path):  # noqa: F811
+async def test_the_download_stops_without_litter_and_succeeds_once_there_is_room(hub, tmp_path):
     async with templated(tmp_path, nodes=1, own_disks=True) as cluster:
         cluster.hub = hub
         daemon = cluster.daemons["n1"]

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.root.test_cluster_life import JOIN, POOL, kill_at, read_launches, read_section, until
+from tests.root.production_page import JOIN, POOL, kill_at, read_launches, read_section, until
 from tests.support.clusters.joined_hosts import JoinedHosts
 from tests.support.needs import need
 from tests.support.network import netns

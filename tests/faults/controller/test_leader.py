@@ -9,9 +9,9 @@ from infctl.domain.operations.planner.spec import Placement
 from infctl.store.codec import encode
 from infctl.store.records.cluster import PoolSpec, RoleSpec
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.store.test_certificates import secured
 from tests.support.clients.stream_client import until
 from tests.support.clients.traffic import traffic
+from tests.support.clusters.secured_etcd import secured
 from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
 from tests.support.network.certs import HAVE_OPENSSL
 from tests.support.store.etcd import BINARIES

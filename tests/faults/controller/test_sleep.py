@@ -6,16 +6,15 @@ import json
 import signal
 import time
 
-import aiohttp
 import pytest
 import pytest_asyncio
 
 from infctl.domain.operations.planner.sleep import FIRST_BACKOFF_SECONDS
-from infctl.store.records.controller import PoolStatus
 from infctl_daemon.gateway.server.launch_queue import UNKNOWN_SECONDS
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN
 from tests.support.clusters.lenient_timers import SHORT_LEASE
+from tests.support.clusters.sleeping_models import ask, assert_served, call, deploy, state_of, wait_for_state
 from tests.support.clusters.templated import templated
 from tests.support.doctor import wait_until_clean
 
@@ -35,43 +34,6 @@ async def cluster(tmp_path_factory):
     async with templated(folder, limits=SHORT_LEASE, gateway=gateway) as cluster:
         await cluster.cli("cordon", f"node/{await cluster.leader()}")
         yield cluster
-
-
-async def deploy(cluster, model, *options):
-    command = ("deploy", str(cluster.folder / "model"), "--served-model-name", model, "--engine", "sim", "--gpus", "0")
-    code, out, err = await cluster.cli(*command, *options, "--timeout", "3m", timeout=200)
-    assert code == 0, err
-    return out
-
-
-async def call(cluster, path, body=None, key="all", **headers):
-    async with (
-        aiohttp.ClientSession(headers={"authorization": f"Bearer {key}", **headers}) as http,
-        http.request("POST" if body else "GET", cluster.url + path, json=body) as response,
-    ):
-        return response.status, await response.text()
-
-
-async def ask(cluster, model, tokens=5, **options):
-    chat = {"model": model, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": tokens, "ignore_eos": True}
-    return await call(cluster, "/v1/chat/completions", chat, **options)
-
-
-async def assert_served(cluster, model, tokens=5):
-    status, text = await ask(cluster, model, tokens)
-    assert status == 200, text
-    assert json.loads(text)["usage"]["completion_tokens"] == tokens
-
-
-async def state_of(cluster, pool):
-    return (await cluster.read_record(cluster.keys.pool_status(pool), PoolStatus)).sleep.state
-
-
-async def wait_for_state(cluster, pool, state, seconds=90):
-    async def has_state():
-        return await state_of(cluster, pool) == state
-
-    await until(has_state, seconds, f"pool/{pool} is {state}", 0.05)
 
 
 async def test_an_idle_pool_sleeps_and_only_a_request_wakes_it(cluster):

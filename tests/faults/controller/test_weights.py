@@ -9,10 +9,10 @@ import psutil
 import pytest
 
 from infctl.domain.operations.planner.spec import RolloutPolicy
-from tests.faults.node.test_hub_models import REPO, hub  # noqa: F401
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.templated import templated
 from tests.support.fakes.hub import CHUNK
+from tests.support.fakes.hub_model import REPO, push, run
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 
@@ -20,16 +20,10 @@ NO_SURGE = {"min_ready": 0, "rollout": RolloutPolicy(max_surge=0, min_healthy=0.
 
 
 @pytest.fixture
-async def cluster(hub, tmp_path):  # noqa: F811
+async def cluster(hub, tmp_path):
     async with templated(tmp_path, own_disks=True) as cluster:
         cluster.hub = hub
         yield cluster
-
-
-async def run(cluster, *arguments, code=0):
-    actual, out, err = await cluster.cli(*arguments, timeout=200)
-    assert actual == code, out + err
-    return out + err
 
 
 async def wait_for_message(cluster, text):
@@ -38,10 +32,6 @@ async def wait_for_message(cluster, text):
         return status and text in status.message
 
     await until(has_it, 120, f"the pool's status says {text!r}", 0.1)
-
-
-def push(cluster, **files):
-    return cluster.hub.push(cluster.folder / "upstream", {f"{name}.safetensors": data for name, data in files.items()})
 
 
 async def test_weights_arrive_before_the_old_group_leaves(cluster):

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import hashlib
 import itertools
 import json
 import re
@@ -19,6 +18,7 @@ import pytest_asyncio
 import yaml
 
 from tests.support.clients.stream_client import body, until
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import BIN, Cluster, running
 from tests.support.network.certs import HAVE_OPENSSL, Authority
 
@@ -27,19 +27,6 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 HEAD_SECONDS = 2.0
 BODY_SECONDS = 1.0
 SLOW_CLIENT_SECONDS = 2.0
-
-
-def write_keys_file(folder: Path, *entries: dict[str, Any]) -> Path:
-    """The keys file: `key` is written as its digest."""
-    file = folder / "keys.yaml"
-    hashed = [
-        {"sha256": hashlib.sha256(entry["key"].encode()).hexdigest(), **{k: v for k, v in entry.items() if k != "key"}}
-        for entry in entries
-    ]
-    new_file = folder / "keys.new"
-    new_file.write_text(yaml.safe_dump({"keys": hashed}))
-    new_file.rename(file)
-    return file
 
 
 AMY = {"name": "amy", "key": "amy-1"}

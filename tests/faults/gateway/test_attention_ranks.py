@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.routing.cache.prefix import BLOCK
-from tests.faults.gateway.test_cache_routing import complete, metric, read_feed
-from tests.faults.sglang.test_stateful_replay import START_S, spec_of
+from tests.faults.gateway.cache_decisions import complete, metric, read_feed
+from tests.faults.sglang.real_groups import START_S, spec_of
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers

@@ -6,12 +6,11 @@ import json
 import random
 import sys
 
-import aiohttp
 import pytest
 import pytest_asyncio
 
 from infctl.domain.routing.cache.prefix import block_hashes
-from infctl.store.records.cluster import Secret
+from tests.faults.gateway.cache_decisions import complete, metric, read_feed
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.monitoring.scrape import scrape
@@ -30,10 +29,6 @@ async def cluster(tmp_path_factory):
         yield cluster
 
 
-async def metric(admin, name, *labels):
-    return (await scrape(admin))[f"infctl_gateway_{name}", *labels]
-
-
 async def wait_for_feeds(cluster, count):
     async def followed():
         return {await metric(admin, "kv_feeds") for admin in (cluster.admin, cluster.other_admin)} == {count}
@@ -45,18 +40,6 @@ def new_prompt(tokens=640):
     return random.Random(next(_seeds)).choices(range(300, 900), k=tokens)
 
 
-async def complete(cluster, prompt, url="", **more):
-    """Return what the client saw, and the routing decision in the stream's record."""
-    seen = await watch(url or cluster.url, body(prompt, 2), **more)
-    assert seen.finish == "length", seen.error
-
-    async def recorded():
-        record = await cluster.stream(seen.stream)
-        return record and record.finish_reason and record.routing
-
-    return seen, await until(recorded, 30, "the stream's record")
-
-
 async def wait_for_events(cluster, group, sender, follower):
     """Wait until the gateway `follower` has the group's events so far: it then knows a prompt that was sent last."""
     marker = new_prompt()
@@ -66,17 +49,6 @@ async def wait_for_events(cluster, group, sender, follower):
         if (await complete(cluster, marker[: tokens + 1], follower, group=group))[1].cached == tokens:
             return
     raise AssertionError("the events did not arrive")
-
-
-async def read_feed(cluster, group, key=None, query=""):
-    endpoint = await cluster.endpoint(group)
-    secret = await cluster.read_record(cluster.keys.secret(group), Secret)
-    url = f"{endpoint.read_api}/v1/groups/{group}/launches/{endpoint.launch}/kv{query}"
-    async with (
-        aiohttp.ClientSession() as http,
-        http.get(url, headers={"authorization": f"Bearer {key or secret.api_key}"}) as answer,
-    ):
-        return answer.status, await answer.json()
 
 
 async def test_later_turns_follow_their_cache(cluster):

@@ -19,6 +19,7 @@ from infctl.store.records.intents import IntentStatus
 from infctl.store.stamp import now_ms
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.engine_load import is_idle
 from tests.support.clusters.stream_intents import cancel_stream, migrate_group, migrate_stream
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
@@ -62,17 +63,6 @@ async def start(
     task = asyncio.create_task(watch(cluster.url, body(tokens=tokens, **more), seen, group=group))
     await until(lambda: (seen.status and len(seen.ids) >= at) or task.done(), 20, f"{at} tokens")
     return seen, task
-
-
-async def is_idle(cluster: Cluster, group: str) -> bool:
-    """By the engine's own count."""
-    endpoint = await cluster.endpoint(group)
-    key = await cluster.store.get(cluster.keys.secret(group))
-    assert endpoint and key
-    headers = {"authorization": "Bearer " + json.loads(key.value)["api_key"]}
-    async with aiohttp.ClientSession() as http, http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
-        loads = (await answer.json())["loads"]
-    return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads) == 0
 
 
 async def delete(url: str, stream: str) -> tuple[int, dict[str, object]]:

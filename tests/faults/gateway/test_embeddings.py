@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import json
 
-import httpx
 import pytest
 
 from infctl.domain.request.abort_check import ALARM_AFTER
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import write_keys_file
+from tests.faults.gateway.gateway_processes import connect
 from tests.support.clients.stream_client import until
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.templated import templated
 
@@ -33,10 +33,6 @@ def write_encoder(folder, architecture):
     write_model(folder / "model")
     config = folder / "model" / "config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | {"architectures": [architecture]}))
-
-
-def connect(cluster):
-    return httpx.AsyncClient(base_url=cluster.url, trust_env=False, timeout=120)
 
 
 async def embed(http, **headers):

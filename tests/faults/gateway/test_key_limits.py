@@ -10,8 +10,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import body, until
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import BIN, running
 from tests.support.inputs.images import picture
 

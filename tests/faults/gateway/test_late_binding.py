@@ -10,8 +10,8 @@ import pytest_asyncio
 
 from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.network.net import free_ports

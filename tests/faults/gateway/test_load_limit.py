@@ -1,49 +1,24 @@
 """Engines that crash under load get less of it, and no request is blamed."""
 
 import asyncio
-import contextlib
 import itertools
-from collections import Counter
 
 import pytest
 
 from infctl.store.codec import encode
 from infctl.store.records.poison import LoadLimitRecord
 from infctl.store.stamp import now_text
-from tests.faults.controller.test_sleep import assert_served, deploy, wait_for_state
+from tests.faults.gateway.overload import SAFE_LOAD, clients, read_limit, send_bursts
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.one_replica import one_group
+from tests.support.clusters.sleeping_models import assert_served, deploy, wait_for_state
 from tests.support.clusters.templated import templated
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
 
-SAFE_LOAD = 12
 SIM = ("--sim-decode-seconds", "0.05", "--sim-crash-above-running", str(SAFE_LOAD))
-
-
-@contextlib.asynccontextmanager
-async def clients(urls):
-    """Run 32 clients. Yields the count of their outcomes."""
-    outcomes = Counter()
-
-    async def send(number):
-        for turn in itertools.count():
-            request = body(prompt=[20 + number, 20 + turn % 90, 5], tokens=24)
-            seen = await watch(urls[number % len(urls)], request, timeout=300)
-            outcomes[seen.error["type"] if seen.error else "completed"] += 1
-            await asyncio.sleep(0.5 if seen.error else 0)
-
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(send(number)) for number in range(32)]
-        yield outcomes
-        for task in tasks:
-            task.cancel()
-
-
-async def read_limit(cluster):
-    return await cluster.read_record(cluster.keys.load_limits + "tiny.unified", LoadLimitRecord)
 
 
 async def settle(cluster, outcomes):
@@ -129,15 +104,6 @@ async def test_load_that_grows_slowly_is_limited_although_a_request_was_blamed(t
         assert all("migration limit" in error["message"] for error in errors), "that crash counts against no request"
         for sender in senders:
             sender.cancel()
-
-
-async def send_bursts(cluster, groups):
-    """Crash the group `a` three times."""
-    for turn in range(3):
-        await cluster.healthy(*groups)
-        await asyncio.sleep(2)
-        requests = (body([20 + number, 20 + turn], 40) for number in range(20))
-        await asyncio.gather(*(watch(cluster.url, request, group="a") for request in requests))
 
 
 @pytest.mark.simulated

@@ -9,10 +9,10 @@ import pytest
 import pytest_asyncio
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.faults.gateway.test_access import write_keys_file
-from tests.faults.gateway.test_workers import Service
+from tests.faults.gateway.gateway_processes import Service
 from tests.support.clients.openai_load import HELD_AT, LONG, engines
 from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.api_keys import write_keys_file
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 

@@ -11,6 +11,14 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.records.poison import PoisonRecord
+from tests.faults.gateway.poison_requests import (
+    BAD_REQUEST,
+    FAST_RESTART,
+    POISON,
+    SIM,
+    send_with_retries,
+    wait_for_crashes,
+)
 from tests.simulation.system import clocks
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
@@ -18,11 +26,6 @@ from tests.support.clusters.one_replica import post
 from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
-
-POISON = 79  # in no prompt of a launch's own checks, and in no innocent answer, which a replay makes a prompt
-SIM = ("--sim-decode-seconds", "0.05", "--sim-poison-token", str(POISON))
-BAD_REQUEST = body(prompt=[5, POISON, 6])
-FAST_RESTART = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1000}}
 
 
 async def test_poison_request_fails_alone(tmp_path: Path) -> None:
@@ -64,22 +67,6 @@ async def test_poison_request_fails_alone(tmp_path: Path) -> None:
 async def list_refused(cluster):
     listing = await cluster.store.range(cluster.keys.poison_requests)
     return [record for kv in listing.kvs if (record := decode(PoisonRecord, kv.value)).is_refused]
-
-
-async def send_with_retries(url, request, group=None):
-    """Return the type of the last error, if any. The client gives up when the request is refused."""
-    while True:
-        error = (await watch(url, request, group=group, timeout=300)).error
-        if error is None or "is refused" in error["message"] or not error["retryable"]:
-            return error and error["type"]
-        await asyncio.sleep(0.5)
-
-
-async def wait_for_crashes(cluster, count):
-    async def has_crashed():
-        return len(await cluster.faults()) >= count
-
-    await until(has_crashed, 120, f"{count} crashes")
 
 
 @pytest.mark.simulated

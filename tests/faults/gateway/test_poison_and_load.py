@@ -5,9 +5,8 @@ import asyncio
 import pytest
 
 from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
-from tests.faults.gateway.test_load_limit import SAFE_LOAD, clients, read_limit, send_bursts
-from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, send_with_retries
-from tests.faults.gateway.test_suspects import SLOW_PREFILL, WAITING_POOL
+from tests.faults.gateway.overload import SAFE_LOAD, clients, read_limit, send_bursts
+from tests.faults.gateway.poison_requests import BAD_REQUEST, POISON, SIM, SLOW_PREFILL, WAITING_POOL, send_with_retries
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
 

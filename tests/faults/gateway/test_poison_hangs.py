@@ -5,8 +5,14 @@ import contextlib
 
 import pytest
 
-from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, send_with_retries, wait_for_crashes
-from tests.faults.gateway.test_poison_moves import start_stream_whose_replay_crashes
+from tests.faults.gateway.poison_requests import (
+    BAD_REQUEST,
+    POISON,
+    SIM,
+    send_with_retries,
+    start_stream_whose_replay_crashes,
+    wait_for_crashes,
+)
 from tests.simulation.poison import hang_in_next_prefill, hang_on_poison
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running

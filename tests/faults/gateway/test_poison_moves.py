@@ -8,24 +8,18 @@ import psutil
 import pytest
 
 from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
-from tests.faults.gateway.test_poison import BAD_REQUEST, POISON, SIM, wait_for_crashes
+from tests.faults.gateway.poison_requests import (
+    BAD_REQUEST,
+    SIM,
+    start_stream_whose_replay_crashes,
+    wait_for_crashes,
+)
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
 
 SLOW_LOAD = (*SIM, "--sim-load-seconds=30")
-
-
-async def start_stream_whose_replay_crashes(cluster, tokens, seen=None):
-    """Its output has the poison token, which harms only a prefill. Return its task, once it runs on group `a`."""
-    seen = seen or Seen()
-    for first in range(20, 70):
-        if POISON in (await watch(cluster.url, body([first, 7], 30))).ids:
-            stream = asyncio.create_task(watch(cluster.url, body([first, 7], tokens), seen, group="a", timeout=400))
-            await until(lambda: len(seen.ids) > 40, 30, "it decodes")
-            return stream
-    raise AssertionError("no answer has the poison token")
 
 
 async def count_crashes(cluster):

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from infctl.domain.gpu.findings.app_rules import BURST_SECONDS
-from tests.faults.gateway.test_poison import BAD_REQUEST, SIM, send_with_retries
+from tests.faults.gateway.poison_requests import BAD_REQUEST, SIM, send_with_retries
 from tests.simulation.gpus import CHECK_SECONDS, MMU_FAULT, Gpus
 from tests.simulation.poison import hang_in_next_prefill
 from tests.support.clients.stream_client import Seen, body, until, watch

@@ -7,11 +7,11 @@ import aiohttp
 import pytest
 from yarl import URL
 
-from tests.faults.gateway.test_access import write_keys_file
-from tests.faults.gateway.test_cancel import is_idle
-from tests.faults.gateway.test_embeddings import connect
+from tests.faults.gateway.gateway_processes import connect
 from tests.support.clients.stream_client import until
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import BIN, running
+from tests.support.clusters.engine_load import is_idle
 
 pytestmark = pytest.mark.faults
 PATH = "/api/generate"

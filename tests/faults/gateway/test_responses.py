@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 from openai.types.responses import Response, ResponseStreamEvent
 
-from tests.faults.gateway.test_tool_calls import CALLS, FAST_RESTART, LOOK, SIM, THOUGHT, WAIT, answer, format_call
+from tests.faults.gateway.recited_calls import CALLS, FAST_RESTART, LOOK, SIM, THOUGHT, WAIT, answer, format_call
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 

@@ -18,6 +18,7 @@ from infctl.domain.model import Limits
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.records.gateways import GatewayRecord
+from tests.faults.gateway.gateway_processes import exit_code
 from tests.support.clients.openai_load import LIMITS, LONG, Engines, LongStream, engines, steady_load
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.clusters.cluster import BIN
@@ -69,11 +70,6 @@ class Site:
     async def ready(self) -> int:
         async with aiohttp.ClientSession() as http, http.get(f"{self.url}/ready") as response:
             return response.status
-
-
-async def exit_code(process: subprocess.Popen[bytes]) -> int:
-    await until(lambda: process.poll() is not None, 60, "the process exits")
-    return process.returncode
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -5,8 +5,8 @@ import asyncio
 import aiohttp
 import pytest
 
-from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import BIN
 from tests.support.clusters.one_replica import CHAT, count_waiting, kill_engine, one_group, post
 

@@ -9,11 +9,10 @@ import pytest
 import pytest_asyncio
 
 from infctl.ports.store import Delete
-from infctl.store.codec import decode, encode
+from infctl.store.codec import encode
 from infctl.store.records.controller import PoolStatus, RoleStatus
-from infctl.store.records.gateways import GatewayRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
-from tests.support.fakes.scripted_engines import WORD, Engine, Stage, staged
+from tests.support.fakes.scripted_engines import WORD, Engine, Stage, read_report, set_state, staged
 
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.asyncio(loop_scope="module")]
 
@@ -44,21 +43,6 @@ async def replicas(stage: Stage, desired: int, spares: int) -> list[Engine]:
 def snapshot(stage: Stage) -> str:
     file = stage.cluster.folder / "gateway" / "gw1.snapshot.json"
     return file.read_text() if file.exists() else "{}"
-
-
-async def read_report(stage: Stage) -> GatewayRecord:
-    return decode(GatewayRecord, (await stage.cluster.store.get(stage.cluster.keys.gateway("gw1"))).value)
-
-
-async def set_state(stage: Stage, engine: Engine, state: str) -> None:
-    """Publish the state, and wait until the gateway has seen it."""
-    await stage.publish(engine, state=state)
-    revision = (await stage.cluster.store.get(stage.cluster.keys.endpoint(engine.record.group))).mod_revision
-
-    async def is_applied() -> bool:
-        return (await read_report(stage)).endpoints_revision >= revision
-
-    await until(is_applied, 60, "the gateway has seen it")
 
 
 async def begin(stage: Stage, engine: Engine, after: int = 3) -> tuple[Seen, asyncio.Task[Seen]]:

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_cache_routing import complete
+from tests.faults.gateway.cache_decisions import complete
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers

@@ -13,6 +13,7 @@ import pytest_asyncio
 
 from infctl.domain.ids import stream_id
 from infctl_daemon.engine.sim.model import write_model
+from tests.faults.gateway.large_responses import SIM, make_large_input, respond
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
@@ -21,7 +22,6 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
 QUOTA = 64 << 20
 SHARE = 0.15 * QUOTA
-SIM = ("--sim-load-seconds", "0", "--sim-prefill-rate", "100000000", "--max-total-tokens", "8000000")
 NAMES = ("amy", "bob", "cal", "dee", "eve")
 CLAIM = {"name": "read", "arguments": {}, "claim_id": "c" * 16}
 
@@ -70,20 +70,8 @@ async def count_bytes(cluster, *folders):
     return sum(len(kv.key) + len(kv.value) for listing in listings for kv in listing.kvs)
 
 
-async def respond(cluster, url, name, items, **fields):
-    body = {"model": "tiny", "input": items, "max_output_tokens": 16, **fields}
-    response = await cluster.http.post(f"{url}/v1/responses", json=body, headers={"x-api-key": name})
-    assert response.status_code == 200, response.text
-    return response.json()["id"]
-
-
 async def wait_until_stored(cluster, response):
     await until(lambda: cluster.store.get(cluster.keys.response(response[-27:])), 30, "the response is in etcd")
-
-
-def make_large_input(size):
-    """Return items that are large in the store, but cost no time to tokenise."""
-    return [{"role": "user", "content": "Hello", "id": os.urandom(size // 2).hex()}]
 
 
 async def run_tool(cluster, url, name):

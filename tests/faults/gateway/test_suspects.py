@@ -8,16 +8,22 @@ import psutil
 import pytest
 
 from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
-from tests.faults.gateway.test_poison import BAD_REQUEST, FAST_RESTART, POISON, SIM, send_with_retries, wait_for_crashes
+from tests.faults.gateway.poison_requests import (
+    BAD_REQUEST,
+    FAST_RESTART,
+    POISON,
+    SIM,
+    SLOW_PREFILL,
+    WAITING_POOL,
+    send_with_retries,
+    wait_for_crashes,
+)
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.one_replica import post
 from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
-
-SLOW_PREFILL = (*SIM, "--sim-prefill-rate=500", "--sim-keep-no-prefix")
-WAITING_POOL = {"launchWaitSeconds": 200}
 
 
 async def make_suspects(cluster, requests):

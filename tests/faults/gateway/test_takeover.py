@@ -24,6 +24,7 @@ from infctl.sdk import AsyncClient, Chunk
 from infctl.store.codec import decode
 from infctl.store.records.cluster import Secret, StreamRecord
 from infctl.store.records.streams import PromptRecord, SegmentRecord
+from tests.faults.gateway.gateway_processes import is_routing, kill, wait_until_journalled
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
 from tests.support.network.proxy import proxy_to
@@ -74,36 +75,11 @@ async def start_gateway(cluster: Cluster, name: str, *flags: str, port: str = "0
     return url
 
 
-def kill(cluster: Cluster, process: str) -> None:
-    cluster.processes[process].kill()
-    cluster.processes[process].wait(5)
-
-
-async def is_routing(cluster: Cluster, admin: str) -> bool:
-    """By its own listener: that of clients may be shared."""
-    return bool((await cluster.get(admin + "/v1/status"))["routable"])
-
-
 async def begin(url: str, at: int, journal: str = "interval", tokens: int = TOKENS) -> tuple[Seen, asyncio.Task[Seen]]:
     seen = Seen()
     task = asyncio.create_task(watch(url, body(tokens=tokens), seen, headers=RESUME | {"x-infctl-journal": journal}))
     await until(lambda: len(seen.ids) >= at or task.done(), 20, f"{at} tokens")
     return seen, task
-
-
-async def wait_until_journalled(cluster: Cluster, gateway: str, streams: int = 1) -> None:
-    """Wait until so many running streams of a gateway could be taken over. Tokens do not wait for etcd."""
-
-    async def stored() -> bool:
-        records = [decode(StreamRecord, kv.value) for kv in (await cluster.store.range(cluster.keys.streams)).kvs]
-        owned = [record for record in records if (record.owner, record.state) == (gateway, "DECODING")]
-        prompts = [
-            await cluster.store.get(cluster.keys.prompt(f"{record.parent}00" if record.parent else record.stream))
-            for record in owned
-        ]
-        return len(owned) >= streams and all(prompts)
-
-    await until(stored, 20, f"the streams of {gateway} are in etcd")
 
 
 def assert_whole(seen: Seen, expected: Seen) -> None:

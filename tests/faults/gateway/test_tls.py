@@ -16,7 +16,7 @@ import yaml
 
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
-from tests.support.network.certs import HAVE_OPENSSL, Authority, shown_at
+from tests.support.network.certs import HAVE_OPENSSL, Authority, cert_and_key, shown_at
 
 pytestmark = [
     pytest.mark.faults,
@@ -38,10 +38,6 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     for name in ("engine", "operator"):
         authority.issue(name)
     return authority
-
-
-def cert_and_key(authority: Authority, name: str) -> dict[str, str]:
-    return {"cert": f"{authority.folder}/{name}.pem", "key": f"{authority.folder}/{name}.key"}
 
 
 def command(program: str, folder: Path, name: str, **settings: Any) -> list[str]:

@@ -11,9 +11,9 @@ import pytest_asyncio
 from infctl.ports.store import Delete
 from infctl_daemon.gateway.telemetry.access_log import FLUSH_SECONDS
 from infctl_daemon.gateway.telemetry.usage import STORED_POLL_SECONDS
-from tests.faults.gateway.test_access import write_keys_file
-from tests.faults.gateway.test_takeover import is_routing, kill, wait_until_journalled
+from tests.faults.gateway.gateway_processes import is_routing, kill, wait_until_journalled
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.fakes.scripted_engines import staged
 from tests.support.monitoring.scrape import scrape
 from tests.support.network.proxy import proxy_to

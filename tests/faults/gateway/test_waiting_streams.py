@@ -12,9 +12,8 @@ from infctl.client.state.read import read_prefixes
 from infctl.store.codec import encode
 from infctl.store.records.controller import PoolStatus
 from infctl.view.dashboard.summary import summary_lines
-from tests.faults.gateway.test_rollout_routing import read_report, set_state
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
-from tests.support.fakes.scripted_engines import WORD, staged
+from tests.support.fakes.scripted_engines import WORD, read_report, set_state, staged
 
 pytestmark = [
     pytest.mark.faults,

@@ -8,7 +8,7 @@ import pytest
 
 from infctl.domain.gpu.sample import NodeSample
 from infctl_daemon.gpu.doctor_sample import take_sample
-from tests.cli.test_node_doctor import doctor
+from tests.cli.shell import doctor
 from tests.support.gpu.nvml import Scenario, library
 
 pytestmark = pytest.mark.faults

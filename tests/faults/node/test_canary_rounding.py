@@ -1,15 +1,17 @@
 """The canary lets rounding pass and catches damage: in any step, on any data-parallel rank, idle or busy."""
 
-import asyncio
-import contextlib
-
-import aiohttp
 import pytest
 
-from infctl.store.codec import decode
-from infctl.store.records.cluster import KnownAnswer
-from tests.faults.node.test_health import FAST, ask, generation, health_steps, inject_fault
-from tests.support.clusters.noded import node_cluster, until
+from tests.faults.node.health_checks import (
+    FAST,
+    ask,
+    generation,
+    inject_fault,
+    keep_busy,
+    read_known_answer,
+    wait_for_canaries,
+)
+from tests.support.clusters.noded import node_cluster
 from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(240)]
@@ -30,38 +32,6 @@ async def apply_group(cluster, *args, name="a"):
         cluster.spec(name, tp=1, max_running=16, engine_args=[*FAST, "--sim-admin-port", str(admin), *args])
     )
     return admin
-
-
-async def read_known_answer(cluster):
-    return decode(KnownAnswer, (await cluster.store.get(cluster.keys.pool_answer("p"))).value)
-
-
-async def wait_for_canaries(cluster, count):
-    """Wait for further canaries, none of which may be wrong."""
-    wanted = len(health_steps(cluster, "CanaryAnswered")) + count
-
-    async def have_run():
-        events = [step["event"] for step in health_steps(cluster, "CanaryAnswered")]
-        assert [event["why"] for event in events if event["why"]] == []
-        return len(events) >= wanted
-
-    await until(have_run, 120)
-
-
-@contextlib.asynccontextmanager
-async def keep_busy(cluster, tokens=3000, clients=2):
-    async def send_requests():
-        with contextlib.suppress(aiohttp.ClientError):
-            while True:
-                await ask(cluster, "/generate", generation(5, tokens))
-
-    tasks = [asyncio.create_task(send_requests()) for _ in range(clients)]
-    try:
-        yield
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @pytest.mark.parametrize("args", [(), ("--speculative-algorithm", "UNO")], ids=["logprobs", "logprobs refused"])

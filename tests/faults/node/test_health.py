@@ -10,23 +10,19 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import aiohttp
-import msgspec
 import pytest
 
 from infctl.domain.group.health_events import Reason
 from infctl.store.codec import decode
-from infctl.store.records.cluster import Condition, EndpointRecord, GroupStatus, Restart, Secret
+from infctl.store.records.cluster import Condition, EndpointRecord, GroupStatus, Restart
 from infctl_daemon.engine.argv import MARK
 from infctl_daemon.proc import procfs
+from tests.faults.node.health_checks import FAST, ask, generation, health_steps, inject_fault
 from tests.support.clusters.lenient_timers import unless_simulated
 from tests.support.clusters.noded import Cluster, node_cluster, until
-from tests.support.monitoring.log_file import whole_lines
 from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
-
-FAST = ["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.01"]
 
 
 @pytest.fixture
@@ -35,31 +31,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         cluster.noded.limits |= unless_simulated({"loadsPollSeconds": 0.2})  # and the canary every three seconds
         cluster.noded.start()
         yield cluster
-
-
-async def ask(cluster: Cluster, path: str, body: Any = None, *, admin: bool = False) -> tuple[int, Any]:
-    """One call of the engine itself, past every gateway."""
-    endpoint = await cluster.endpoint()
-    kv = await cluster.store.get(cluster.keys.secret("a"))
-    assert endpoint is not None and kv is not None
-    secret = decode(Secret, kv.value)
-    headers = {"authorization": f"Bearer {secret.admin_key if admin else secret.api_key}"}
-    async with (
-        aiohttp.ClientSession(headers=headers) as http,
-        http.request("POST" if body else "GET", endpoint.url + path, json=body) as answer,
-    ):
-        raw = await answer.read()
-        return answer.status, msgspec.json.decode(raw) if raw else None
-
-
-def generation(prompt: int, tokens: int) -> dict[str, Any]:
-    sampling = {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True}
-    return {"input_ids": [7] * prompt, "sampling_params": sampling, "stream": False}
-
-
-async def inject_fault(port: int, **fault: Any) -> None:
-    async with aiohttp.ClientSession() as http, http.post(f"http://127.0.0.1:{port}/fault", json=fault) as answer:
-        assert answer.status == 200, await answer.text()
 
 
 async def wait_for_endpoint(cluster: Cluster, state: str, seconds: float = 30.0) -> EndpointRecord:
@@ -77,14 +48,6 @@ async def wait_for_condition(cluster: Cluster, kind: str, status: str, seconds: 
         return next((c for c in conditions if (c.type, c.status) == (kind, status)), None)
 
     return await until(read_condition, seconds, f"condition {kind} is {status}")
-
-
-def health_steps(cluster: Cluster, kind: str) -> list[dict[str, Any]]:
-    """Recorded steps of the health machine whose event or one of whose effects is of this type."""
-    files = cluster.noded.record.glob("*.jsonl")
-    lines = [msgspec.json.decode(line) for file in files for line in whole_lines(file).splitlines() if kind in line]
-    steps = [line for line in lines if line["machine"] == "health" and "event" in line]
-    return [step for step in steps if step["event"]["type"] == kind or any(e["type"] == kind for e in step["effects"])]
 
 
 async def test_wrong_answers_stop_routing_then_end_launch(

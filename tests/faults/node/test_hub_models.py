@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
@@ -11,31 +10,16 @@ import psutil
 import pytest
 
 from infctl.store.records.cluster import EndpointRecord
-from infctl_daemon.engine.sim.model import write_model
 from tests.support.clusters.cluster import running
 from tests.support.clusters.loopback_hosts import hosts_cluster
 from tests.support.clusters.noded import QUICK, node_cluster, until
 from tests.support.clusters.standby import find_next_launch
-from tests.support.fakes.hub import CHUNK, Hub, hub_serving
+from tests.support.fakes.hub import CHUNK, Hub
+from tests.support.fakes.hub_model import REPO, UNNEEDED
 
 pytestmark = pytest.mark.faults
 
-REPO = "acme/tiny"
 TOKEN = "hf_" + "s3cret" * 5
-UNNEEDED = dict.fromkeys(("README.md", "pytorch_model.bin", "consolidated.safetensors", "onnx/config.json"), b"no")
-
-
-@pytest.fixture
-async def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hub]:
-    """Daemons started after this use the stand-in and an empty cache."""
-    write_model(tmp_path / "upstream")
-    async with hub_serving(REPO) as hub:
-        hub.push(tmp_path / "upstream", {"model.safetensors": b"first", **UNNEEDED})
-        for name in ("HF_TOKEN", "HF_TOKEN_PATH", "HF_HUB_OFFLINE", "HF_HUB_CACHE"):
-            monkeypatch.delenv(name, raising=False)
-        monkeypatch.setenv("HF_ENDPOINT", hub.url)
-        monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
-        yield hub
 
 
 def commit_of(endpoint: EndpointRecord) -> str:

@@ -17,6 +17,7 @@ from infctl.ports.store import Put
 from infctl.store.codec import encode
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.engine_load import has_requests
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
@@ -42,17 +43,6 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         )  # fmt: skip
         await until(lambda: "gateway.listening" in cluster.log("gw2"), 20, "the second gateway listens")
         yield cluster
-
-
-async def has_requests(cluster: Cluster, count: int) -> bool:
-    """Whether the engine says that it has so many requests; for a moment there may be one of its daemon, too."""
-    endpoint = await cluster.endpoint("a")
-    key = await cluster.store.get(cluster.keys.secret("a"))
-    assert endpoint and key
-    headers = {"authorization": "Bearer " + json.loads(key.value)["api_key"]}
-    async with aiohttp.ClientSession() as http, http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
-        loads = (await answer.json())["loads"]
-    return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads) == count
 
 
 async def test_orphans_are_aborted_unless_taken_over(cluster: Cluster) -> None:

@@ -7,7 +7,7 @@ import pytest
 from infctl.store.codec import decode
 from infctl.store.records.cluster import EventRecord
 from tests.support.clusters.noded import node_cluster, until
-from tests.unit.engine.test_version import install
+from tests.support.engines.fake_toolchain import install
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(120)]
 

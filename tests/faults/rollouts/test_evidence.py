@@ -15,7 +15,7 @@ import pytest
 from infctl.adapters.free_port import free_port
 from infctl.domain.operations.planner.regression import FAILING_FOR
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_poison import POISON
+from tests.faults.gateway.poison_requests import POISON
 from tests.support.clients.steady_load import POOL, Operator
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running

@@ -26,6 +26,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.kill import STUCK_AFTER
+from tests.faults.sglang.real_groups import START_S, engine_of, generation
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.engines.real_engine import fast_start, need_sglang
@@ -42,7 +43,6 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-START_S = 900.0  # a minute on two free cores; others may use them, too
 IN_CLUSTER = ("--address", "127.0.0.2")  # stands for an address that other hosts reach
 TOKENS = 72
 FAULT_AT_TOKEN = 24
@@ -78,19 +78,6 @@ async def cluster(shared: Cluster) -> Cluster:
     """Both groups serve: the one that the case before has hurt, too."""
     await shared.healthy("a", "b", timeout=START_S)
     return shared
-
-
-async def engine_of(cluster: Cluster, group: str) -> aiohttp.ClientSession:
-    """A way to the engine itself, past every gateway."""
-    endpoint = await cluster.endpoint(group)
-    kv = await cluster.store.get(cluster.keys.secret(group))
-    assert endpoint is not None and kv is not None
-    headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
-    return aiohttp.ClientSession(endpoint.url, headers=headers, timeout=aiohttp.ClientTimeout(total=180))
-
-
-def generation(ids: list[int], tokens: int) -> dict[str, object]:
-    return {"input_ids": ids, "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True}}
 
 
 async def uninterrupted(cluster: Cluster, group: str, prompt: str, first: Sequence[int] = ()) -> list[int]:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from infctl_engine import seeds
-from tests.faults.test_serve_on_gpus import launch_on_gpus
+from tests.support.clusters.serve_on_gpus import launch_on_gpus
 from tests.support.engines.real_engine import SGLANG_PYTHON, fast_start, need_sglang_1
 from tests.support.gpu import nvml
 

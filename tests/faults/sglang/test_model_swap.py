@@ -6,7 +6,7 @@ import signal
 import openai
 import pytest
 
-from tests.faults.controller.test_sleep import wait_for_state
+from tests.support.clusters.sleeping_models import wait_for_state
 from tests.support.clusters.templated import templated
 from tests.support.engines.real_engine import REAL_MODEL, fast_python, need_sglang
 

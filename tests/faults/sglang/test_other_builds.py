@@ -21,7 +21,7 @@ from infctl_engine import (
     slices,
     startup,
 )
-from tests.faults.sglang.test_engine_faults import START_S
+from tests.faults.sglang.real_groups import START_S
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang_1

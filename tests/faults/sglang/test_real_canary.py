@@ -19,9 +19,8 @@ from infctl_daemon.engine import identity
 from infctl_daemon.engine.answer_check import SCORE_FIELDS
 from infctl_daemon.engine.canary import Canary
 from infctl_daemon.engine.client import EngineClient
-from tests.faults.node.test_canary_rounding import keep_busy, read_known_answer, wait_for_canaries
-from tests.faults.node.test_health import ask, generation
-from tests.faults.sglang.test_stateful_replay import spec_of
+from tests.faults.node.health_checks import ask, generation, keep_busy, read_known_answer, wait_for_canaries
+from tests.faults.sglang.real_groups import spec_of
 from tests.support.clusters.noded import CALM, killed, node_cluster
 from tests.support.engines.real_engine import REAL_MODEL, SGLANG_MODEL, need_sglang
 from tests.support.inputs.canary_prompts import PROMPTS

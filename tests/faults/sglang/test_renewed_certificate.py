@@ -7,13 +7,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.faults.gateway.test_tls import cert_and_key
-from tests.faults.sglang.test_stateful_replay import START_S, spec_of
+from tests.faults.sglang.real_groups import START_S, spec_of
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
 from tests.support.engines.real_engine import need_sglang_1
-from tests.support.network.certs import Authority
+from tests.support.network.certs import Authority, cert_and_key
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from tests.faults.sglang.test_engine_faults import START_S
+from tests.faults.sglang.real_groups import START_S
 from tests.support.clusters.cluster import running
 from tests.support.engines.real_engine import SGLANG_MODEL, fast_start, need_sglang
 

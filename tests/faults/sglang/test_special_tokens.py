@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.client.local.plan import Engine, Layout, profile
-from tests.faults.sglang.test_engine_faults import START_S, engine_of
+from tests.faults.sglang.real_groups import START_S, engine_of
 from tests.support.clusters.cluster import running
 from tests.support.clusters.kv_store import (
     check_running_prompt_is_evicted_last,

@@ -4,36 +4,12 @@ import os
 
 import pytest
 
-from infctl.client.local.plan import Engine, Layout, profile
+from tests.faults.sglang.real_groups import ALL, START_S, everywhere, scheduler, spec_of
 from tests.support.clusters.cluster import running
-from tests.support.engines.real_engine import MOONCAKE, fast_start, need_mooncake, need_sglang
-from tests.support.inputs.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, held, interrupted
+from tests.support.engines.real_engine import MOONCAKE, fast_start, need_mooncake
+from tests.support.inputs.stateful_requests import KINDS, THINKING_KINDS, held, interrupted
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
-
-START_S = 900.0
-ALL = ["chat", "frames", "grammar", "packed_ids", "penalties", "seed", "stop_regex", "thinking_budget"]
-
-
-def everywhere(tokens):
-    return [(1,), (tokens // 2,), (tokens - 1,)]
-
-
-def spec_of(folder, *args, **env):
-    need_sglang()
-    engine = profile(Engine.SGLANG, Layout(folder))
-    return {
-        "engine": "sglang",
-        "python": engine.python,
-        "modelPath": engine.model_path,
-        "maxRunning": 80,
-        "sim": (*engine.args, *ENGINE_ARGS, *THINKING_ARGS, *args),
-        "env": engine.env | fast_start() | env,
-    }
-
-
-async def scheduler(cluster, group):
-    return next(process for process in await cluster.tree(group) if "sglang::scheduler" in " ".join(process.cmdline()))
 
 
 async def test_two_ranks_continue_from_any_token_and_after_two_migrations(tmp_path):

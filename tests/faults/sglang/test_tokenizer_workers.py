@@ -5,8 +5,7 @@ import asyncio
 import pytest
 import pytest_asyncio
 
-from tests.faults.sglang.test_engine_faults import engine_of, generation
-from tests.faults.sglang.test_stateful_replay import ALL, START_S, scheduler, spec_of
+from tests.faults.sglang.real_groups import ALL, START_S, engine_of, generation, scheduler, spec_of
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers

@@ -5,8 +5,7 @@ import shutil
 
 import pytest
 
-from tests.faults.sglang.test_engine_faults import engine_of
-from tests.faults.sglang.test_stateful_replay import START_S, everywhere, scheduler, spec_of
+from tests.faults.sglang.real_groups import START_S, engine_of, everywhere, scheduler, spec_of
 from tests.support.clients.stream_client import body, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers

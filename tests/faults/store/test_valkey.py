@@ -4,14 +4,14 @@ import asyncio
 import json
 import signal
 
-import httpx
 import openai
 import pytest
 import pytest_asyncio
 
 from infctl.ports.store import Delete
 from infctl_daemon.gateway.protocols.responses.ids import request_of_response
-from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.faults.store.journalled_streams import ENDLESS, SYNC, TOKENS, can_journal, post, start_gateway, start_stream
+from tests.support.clients.stream_client import body, come_back, until, watch
 from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
 from tests.support.store.valkey import running_valkey
@@ -19,9 +19,6 @@ from tests.support.store.valkey import running_valkey
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 
 SIM = ("--sim-decode-seconds", "0.01", "--sim-recite", "--tool-call-parser", "mistral", "--sim-load-seconds", "0")
-SYNC = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
-TOKENS = 300
-ENDLESS = 30_000
 TURN = {"model": "tiny", "input": "Hello " * 3000, "max_output_tokens": 16}
 
 
@@ -48,28 +45,6 @@ async def cluster(shared):
     await shared.healthy("a", "b")
     await until(lambda: can_journal(shared.url), 60, "the gateway writes to Valkey", every=0.2)
     return shared
-
-
-async def can_journal(url):
-    return (await watch(url, body(tokens=1), headers=SYNC)).finish
-
-
-async def post(url, payload, headers=None):
-    async with httpx.AsyncClient(timeout=60, trust_env=False) as http:
-        return await http.post(url, json=payload, headers=headers)
-
-
-async def start_gateway(cluster, name, command=None):
-    url, _ = await cluster.spawn_gateway(name, name, command or cluster.command)
-    await until(lambda: can_journal(url), 30, f"{name} serves", every=0.1)
-    return url
-
-
-async def start_stream(url, request, **options):
-    seen = Seen()
-    task = asyncio.create_task(watch(url, request, seen, **options))
-    await until(lambda: len(seen.ids) >= 20, 30, "the stream runs")
-    return seen, task
 
 
 async def kill_gateway(cluster, name, *tasks):

@@ -19,7 +19,7 @@ from infctl.ports.store import Delete
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.protocols.responses.ids import request_of_response
 from infctl_daemon.gateway.resume.stored_request import make_reads, read_stored
-from tests.faults.store.test_valkey import ENDLESS, SYNC, can_journal, post, start_gateway, start_stream
+from tests.faults.store.journalled_streams import ENDLESS, SYNC, can_journal, post, start_gateway, start_stream
 from tests.support.clients.stream_client import body, come_back, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import LIMITS, lenient_timers

@@ -11,12 +11,12 @@ import pytest
 import pytest_asyncio
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import write_keys_file
-from tests.faults.gateway.test_storage_budget import SIM, make_large_input, respond
-from tests.faults.node.test_orphans import has_requests as has_requests
-from tests.faults.store.test_valkey import ENDLESS, SYNC, TOKENS, can_journal, start_gateway, start_stream
+from tests.faults.gateway.large_responses import SIM, make_large_input, respond
+from tests.faults.store.journalled_streams import ENDLESS, SYNC, TOKENS, can_journal, start_gateway, start_stream
 from tests.support.clients.stream_client import body, come_back, until, watch
+from tests.support.clusters.api_keys import write_keys_file
 from tests.support.clusters.cluster import running
+from tests.support.clusters.engine_load import has_requests
 from tests.support.clusters.lenient_timers import SHORT_LEASE, lenient_timers
 from tests.support.store.valkey import running_valkey
 

@@ -1,5 +1,6 @@
-"""Stand-ins for what installing SGLang needs: its wheel and a CUDA toolkit."""
+"""Stand-ins for what installing SGLang needs (its wheel and a CUDA toolkit), and for the installed package."""
 
+import shutil
 import zipfile
 from pathlib import Path
 
@@ -26,3 +27,15 @@ def write_wheel(folder: Path, launch_server: str = "") -> None:
         wheel.writestr(f"{info}/METADATA", "Metadata-Version: 2.1\nName: sglang\nVersion: 1.0.1\n")
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr(f"{info}/RECORD", "")
+
+
+def install(folder: Path, number: str) -> None:
+    """Put an SGLang of this version into the folder. It exits if it is imported."""
+    for old in folder.glob("sglang*"):
+        shutil.rmtree(old)
+    (folder / "sglang").mkdir()
+    (folder / "sglang" / "__init__.py").write_text("raise SystemExit('imported')")
+    if number:
+        info = folder / f"sglang-{number}.dist-info"
+        info.mkdir()
+        (info / "METADATA").write_text(f"Name: sglang\nVersion: {number}\n")

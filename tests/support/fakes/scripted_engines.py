@@ -17,8 +17,9 @@ from msgspec.structs import replace
 from tokenizers import Tokenizer
 
 from infctl.ports.store import Delete
-from infctl.store.codec import encode
+from infctl.store.codec import decode, encode
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Secret
+from infctl.store.records.gateways import GatewayRecord
 from infctl_daemon.engine.sim.model import render_chat, write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, Cluster
@@ -226,3 +227,18 @@ async def staged(folder: Path, config: str = "") -> AsyncIterator[Stage]:
     finally:
         await cluster.close()
         await etcd.close()
+
+
+async def read_report(stage: Stage) -> GatewayRecord:
+    return decode(GatewayRecord, (await stage.cluster.store.get(stage.cluster.keys.gateway("gw1"))).value)
+
+
+async def set_state(stage: Stage, engine: Engine, state: str) -> None:
+    """Publish the state, and wait until the gateway has seen it."""
+    await stage.publish(engine, state=state)
+    revision = (await stage.cluster.store.get(stage.cluster.keys.endpoint(engine.record.group))).mod_revision
+
+    async def is_applied() -> bool:
+        return (await read_report(stage)).endpoints_revision >= revision
+
+    await until(is_applied, 60, "the gateway has seen it")

@@ -130,3 +130,7 @@ def etcdctl(endpoint: str, files: TlsFiles, *arguments: str) -> None:
     patient = ["--dial-timeout", "20s", "--command-timeout", "20s"]
     command = [ETCDCTL or "etcdctl", "--endpoints", f"https://{endpoint}", *tls, *patient, *arguments]
     subprocess.run(command, env={"ETCDCTL_API": "3"}, check=True, capture_output=True, timeout=30)
+
+
+def cert_and_key(authority: Authority, name: str) -> dict[str, str]:
+    return {"cert": f"{authority.folder}/{name}.pem", "key": f"{authority.folder}/{name}.key"}

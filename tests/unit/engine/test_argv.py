@@ -2,43 +2,18 @@
 
 import sys
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
 from infctl.domain.errors import ConfigError
-from infctl.store.records.cluster import GroupSpec, Health, Host
+from infctl.store.records.cluster import Health, Host
 from infctl_daemon.engine import argv
 from infctl_daemon.proc import spawn
+from tests.unit.engine.launch_commands import build, spec
 
 KEY = "the-key-of-one-launch"
-
-
-def spec(**other: Any) -> GroupSpec:
-    base: dict[str, Any] = {
-        "name": "a",
-        "pool": "p",
-        "node": "n1",
-        "model_path": "/models/m",
-        "max_running": 8,
-        "max_queued": 16,
-    }
-    return GroupSpec(**(base | other))
-
-
-def build(group: GroupSpec, served: str = "tiny", **other: Any) -> argv.EngineCommand:
-    return argv.build(
-        group,
-        served_model=served,
-        revision="abc",
-        launch="a-22222222",
-        port=12000,
-        rendezvous=12261,
-        config=Path("/run/infctl/keys/a.yaml"),
-        **other,
-    )
 
 
 def value(command: argv.EngineCommand, flag: str) -> str:

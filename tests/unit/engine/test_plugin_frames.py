@@ -10,7 +10,7 @@ import pytest
 from infctl_engine import frames
 from infctl_engine.protocol import PARSED_DIFFERENTLY, PARSER_FAILED, Options, WireFrame, checksum
 from infctl_engine.token_feed import ParsedDifferently, TokenFeed
-from tests.unit.engine.test_token_feed import LENGTH, PROMPT, ByteParser, parse
+from tests.unit.engine.byte_parser import LENGTH, PROMPT, ByteParser, parse
 
 
 async def outputs_of(ids, finish=LENGTH):

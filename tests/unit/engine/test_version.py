@@ -1,7 +1,6 @@
 """The check of SGLang's version before a launch, against a real interpreter and a package that must not be imported."""
 
 import asyncio
-import shutil
 from pathlib import Path
 
 import pytest
@@ -9,19 +8,9 @@ import pytest
 from infctl.domain.causes import Evidence, Recovery, classify, traits
 from infctl.domain.errors import StartFailed
 from infctl_daemon.engine import version
+from tests.support.engines.fake_toolchain import install
 from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang_1
-from tests.unit.engine.test_argv import spec
-
-
-def install(folder: Path, number: str) -> None:
-    for old in folder.glob("sglang*"):
-        shutil.rmtree(old)
-    (folder / "sglang").mkdir()
-    (folder / "sglang" / "__init__.py").write_text("raise SystemExit('imported')")
-    if number:
-        info = folder / f"sglang-{number}.dist-info"
-        info.mkdir()
-        (info / "METADATA").write_text(f"Name: sglang\nVersion: {number}\n")
+from tests.unit.engine.launch_commands import spec
 
 
 def check(folder: Path, *engine_args: str) -> tuple[version.Version, str]:

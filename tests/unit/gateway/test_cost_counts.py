@@ -24,7 +24,7 @@ from bench.gateway import chats, frames
 from infctl_daemon.engine.sim.model import write_model
 from infctl_engine.protocol import GENERATE_PATH, RENDER_PATH, Rendered, WireFrame
 from tests.support.clusters.in_process import in_process, with_engine
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.endpoint_records import endpoint
 
 SOURCES = tuple(f"{Path(package.__file__).parent}/" for package in (infctl, infctl_daemon.gateway))
 FRAMES = 500

@@ -10,7 +10,7 @@ from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.upstream.poller import Poller
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
+from tests.unit.gateway.fake_streams import Reader, context, feed_tokens, stream_of
 
 
 async def test_shutdown_gives_a_retryable_error() -> None:

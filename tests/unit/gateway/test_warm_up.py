@@ -7,7 +7,7 @@ import pytest
 from infctl.store.records.cluster import Secret
 from infctl_daemon.gateway import app
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.endpoint_records import endpoint
 
 
 async def test_warm_up_waits_for_a_routable_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from infctl.sdk.events import Event
 from infctl.sdk.progress import Progress
 from infctl_daemon.gateway.protocols.generate.response import GenerateResponseEncoder
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
-from tests.unit.gateway.delivery.test_readers import BATCH, stream_of
+from tests.unit.gateway.fake_streams import BATCH, stream_of
 
 PIECES = [([1], "a"), ([2, 3], "bc"), ([4], "d")]
 

@@ -9,7 +9,7 @@ from infctl.view.documents.columns import GROUP_STATUS
 from infctl.view.explain.wait_condition import evaluate, parse
 from infctl.view.kinds import Kind
 from infctl.view.top.loads import TopKind, loads
-from tests.unit.view.describe.test_pages import NOW, healthy_snapshot, page, page_text
+from tests.unit.view.describe.healthy_group import NOW, healthy_snapshot, page, page_text
 
 
 @pytest.mark.parametrize("state", ["Ready", "Suspect", "Unfit", "Draining", "Unpublished", "Ready?", "Unknown"])

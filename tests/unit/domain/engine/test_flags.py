@@ -9,7 +9,7 @@ from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError
 from infctl_daemon.engine.argv import uses_gpus
 from infctl_daemon.node.launch.engine_info import adapters_of
-from tests.unit.engine.test_argv import build, spec
+from tests.unit.engine.launch_commands import build, spec
 
 GROUP = """\
 apiVersion: infctl/v1

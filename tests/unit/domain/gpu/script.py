@@ -7,7 +7,8 @@ from infctl.domain.gpu.findings import machine
 from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
 from infctl.domain.gpu.sample import GpuSample, NodeSample
-from infctl.domain.gpu.types import FaultClass
+from infctl.domain.gpu.status import GpuView, state_of, views
+from infctl.domain.gpu.types import FaultClass, GpuState
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
 A = "00000000:18:00"
@@ -28,6 +29,7 @@ _TABLE = {
     12028: FaultClass.DRAIN_RESET,
 }
 _FOLLOWING = {48: FaultClass.DRAIN_RESET, 109: FaultClass.RESET, 119: FaultClass.RESET}
+WORKERS = ev.WorkersChanged(((A, 11, "llama"), (B, 12, "llama")))
 
 
 def meaning_of(line: KernelLine) -> XidMeaning:
@@ -120,3 +122,23 @@ def judged(effects: tuple[ev.GpuEffect, ...]) -> list[ev.Judge]:
 
 def effects_of(effects: tuple[ev.GpuEffect, ...], kind: type[Any]) -> list[Any]:
     return [effect for effect in effects if isinstance(effect, kind)]
+
+
+def sample_host(**fields: object) -> tuple[tuple[GpuView, ...], NodeSample]:
+    script = Script()
+    script.sample(**fields)
+    sample = NodeSample(script.epoch, gpus=(gpu(A, **fields), gpu("00000000:2a:00")))
+    return views(script.state, script.epoch), sample
+
+
+def ready() -> Script:
+    script = Script()
+    script.sample()
+    script.advance(5.0)
+    script.sample()
+    script.feed(WORKERS)
+    return script
+
+
+def state(script: Script, pci: str = A) -> GpuState:
+    return state_of(script.state, pci, script.epoch)

@@ -8,8 +8,8 @@ from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.checks import fabric_troubles, fill_missing, judge
 from infctl.domain.gpu.sample import NOT_SUPPORTED, CheckResult, GpuSample, NodeSample, Owner
 from infctl.domain.gpu.start_check import refuse
-from infctl.domain.gpu.status import GpuView, views
-from tests.unit.domain.gpu.script import A, Script, effects_of, gpu
+from infctl.domain.gpu.status import views
+from tests.unit.domain.gpu.script import A, Script, effects_of, gpu, sample_host
 
 
 def answer(key: str, sample: GpuSample, before: GpuSample | None = None) -> CheckResult:
@@ -114,13 +114,6 @@ def test_each_ecc_rise_is_counted() -> None:
 
 
 # the gate
-
-
-def sample_host(**fields: object) -> tuple[tuple[GpuView, ...], NodeSample]:
-    script = Script()
-    script.sample(**fields)
-    sample = NodeSample(script.epoch, gpus=(gpu(A, **fields), gpu("00000000:2a:00")))
-    return views(script.state, script.epoch), sample
 
 
 def test_healthy_gpu_starts_by_any_name() -> None:

@@ -7,25 +7,9 @@ import pytest
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.kernel.line import LineKind, Severity
 from infctl.domain.gpu.sample import NodeSample
-from infctl.domain.gpu.status import state_of, views
+from infctl.domain.gpu.status import views
 from infctl.domain.gpu.types import FaultClass, GpuState
-from tests.unit.domain.gpu.script import A, B, Script, effects_of, gpu, judged, kinds
-
-WORKERS = ev.WorkersChanged(((A, 11, "llama"), (B, 12, "llama")))
-
-
-def ready() -> Script:
-    script = Script()
-    script.sample()
-    script.advance(5.0)
-    script.sample()
-    script.feed(WORKERS)
-    return script
-
-
-def state(script: Script, pci: str = A) -> GpuState:
-    return state_of(script.state, pci, script.epoch)
-
+from tests.unit.domain.gpu.script import A, B, Script, effects_of, gpu, judged, kinds, ready, state
 
 # the driver's word
 

@@ -6,8 +6,7 @@ from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
 from infctl.domain.gpu.sample import NodeSample
 from infctl.domain.gpu.status import views
 from infctl.domain.gpu.types import FaultClass, GpuState
-from tests.unit.domain.gpu.script import A, B, effects_of, gpu, judged, kinds
-from tests.unit.domain.gpu.test_findings import ready, state
+from tests.unit.domain.gpu.script import A, B, effects_of, gpu, judged, kinds, ready, state
 
 # lines without a number, switches, old lines
 

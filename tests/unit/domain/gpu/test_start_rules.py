@@ -7,7 +7,7 @@ import pytest
 from infctl.domain.gpu import devices
 from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
 from infctl.domain.gpu.start_check import MIB, StartRules, refuse
-from tests.unit.domain.gpu.test_checks import sample_host
+from tests.unit.domain.gpu.script import sample_host
 
 GIB = 1 << 30
 

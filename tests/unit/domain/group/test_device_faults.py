@@ -7,7 +7,7 @@ import pytest
 from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.domain.group.machine import Group, Phase, step
-from tests.unit.domain.group.test_machine import ALIVE_STATES, ENDING, POLICY, READY, after
+from tests.unit.domain.group.states import ALIVE_STATES, ENDING, POLICY, READY, after
 
 
 def test_suspect_gpu_stops_routing_until_trusted() -> None:

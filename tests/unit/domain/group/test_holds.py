@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from infctl.domain.group import events as ev
 from infctl.domain.group.machine import Phase, step
-from tests.unit.domain.group.test_machine import READY
+from tests.unit.domain.group.states import READY
 
 
 def test_held_group_serves_but_is_not_relaunched() -> None:

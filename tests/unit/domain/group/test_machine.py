@@ -8,24 +8,20 @@ import pytest
 from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.domain.group.machine import ALIVE, STORE_RETRY, Group, Phase, RestartPolicy, step
+from tests.unit.domain.group.states import (
+    ALIVE_STATES,
+    CANARY,
+    CLAIMING,
+    ENDING,
+    IDLE,
+    LOADING,
+    POLICY,
+    PUBLISHING,
+    READY,
+    SPAWNING,
+    after,
+)
 
-POLICY = RestartPolicy(attempts=3, interval=100.0)
-
-
-def after(group: Group, *events: ev.GroupEvent, now: float = 0.0) -> Group:
-    for event in events:
-        group, _ = step(group, event, now)
-    return group
-
-
-IDLE = after(Group("a", POLICY), ev.LeaseHeld(1))
-CLAIMING = after(IDLE, ev.SpecApplied("v1"))
-SPAWNING = after(CLAIMING, ev.LaunchClaimed("a-1", 4))
-LOADING = after(SPAWNING, ev.Spawned("a-1", 100))
-CANARY = after(LOADING, ev.EngineLoaded("a-1", 2))
-PUBLISHING = after(CANARY, ev.CanaryPassed("a-1"))
-READY = after(PUBLISHING, ev.EndpointPublished("a-1", 4))
-ENDING = after(READY, ev.ProcessExited("a-1", 101, "scheduler_TP1"), now=10.0)
 BACKOFF = after(ENDING, ev.FaultWritten("a-1"), ev.LaunchGone("a-1"), now=10.0)
 FAILED = after(
     replace(READY, failures=(7.0, 8.0, 9.0)),
@@ -53,7 +49,6 @@ EVERY_STATE = {
     "withdrawn": WITHDRAWN,
     "fresh": Group("a"),
 }
-ALIVE_STATES = [SPAWNING, LOADING, CANARY, PUBLISHING, READY]
 SOME_EVENTS: tuple[ev.GroupEvent, ...] = tuple(
     event
     for launch in ("a-1", "a-0", "")

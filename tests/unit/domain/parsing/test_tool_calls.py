@@ -5,7 +5,7 @@ import pytest
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.tool_choice import read_forced_calls, schema_of_calls
 from infctl.domain.parsing.tool_formats import call_id
-from tests.property.test_output_parsing import finish, joined
+from tests.support.clients.parsed_output import finish, joined
 
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
 GOOD = '{"name": "look", "arguments": {"a": 1}}'

@@ -12,7 +12,7 @@ from infctl.domain.request.machine import (
     Request,
     step,
 )
-from tests.unit.domain.request.test_machine import (
+from tests.unit.domain.request.states import (
     ADMITTED,
     CANCELLING,
     DECODING,

@@ -12,7 +12,7 @@ from infctl.store.records.cluster import NodeStatus
 from infctl.store.records.gateways import GatewayRecord, LaunchLoad
 from infctl.view.reports.capacity import Loss, each_loss, plan, worst_first
 from infctl.view.state.snapshot import Snapshot
-from tests.unit.view.dashboard.test_board import put, serving_snapshot, stream
+from tests.unit.view.snapshots import put, serving_snapshot, stream
 
 K = Keys()
 

@@ -16,7 +16,7 @@ from infctl_daemon.engine.sim.ranks.kv_events import KvEvents
 from infctl_daemon.engine.sim.ranks.scheduler import Scheduler
 from infctl_engine.kv_blocks import SEAL_BYTES
 from infctl_engine.kv_sweep import Order, sweep
-from tests.unit.engine.sim.test_kv import PARAMS
+from tests.unit.engine.sim.generation_parameters import PARAMS
 
 TOKENS = 640
 A, B, C = ([token] * (TOKENS + 1) for token in (21, 22, 23))  # the last token is always computed

@@ -16,12 +16,7 @@ from infctl_daemon.engine.sim.ranks.kv import Memory
 from infctl_daemon.engine.sim.ranks.request import Request
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, fold
 from infctl_engine.cost_curve import CostCurve
-
-PARAMS: dict[str, Any] = {
-    "max_new": 50, "min_new": 0, "stop_ids": [], "stops": [], "ignore_eos": True, "no_stop_trim": False,
-    "skip_special": True, "every": 1, "salt": 0, "adjust": (0.0, 0.0, 1.0, {}), "logs": None, "space": 0,
-    "adapter": None, "features": [],
-}  # fmt: skip
+from tests.unit.engine.sim.generation_parameters import PARAMS
 
 
 @pytest.fixture(scope="module")

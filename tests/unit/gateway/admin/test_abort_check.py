@@ -11,7 +11,7 @@ from infctl_daemon.gateway.metrics import CANCEL_TO_IDLE, WASTED
 from infctl_daemon.gateway.telemetry.latency import LatencyTracker
 from infctl_daemon.runtime.metrics import Histogram, MetricStore
 from tests.support.store.memory_store import MemoryStore
-from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.fake_streams import context
 
 
 def test_lasting_excess_alarms_once() -> None:

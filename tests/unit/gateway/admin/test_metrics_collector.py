@@ -8,12 +8,13 @@ from aiohttp.test_utils import make_mocked_request
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as read_text
 
-from infctl.store.records.cluster import EndpointRecord, Secret
+from infctl.store.records.cluster import Secret
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
 from infctl_daemon.runtime.exposition import MAX_SERIES, encode_metrics, metrics_response
 from infctl_daemon.runtime.metrics import Catalogue, Family, MetricStore
 from tests.support.clusters.in_process import in_process
 from tests.support.monitoring.promtool import promtool
+from tests.unit.gateway.endpoint_records import endpoint
 
 ODD = 'a "quoted" \\ name\nin two lines'
 TEST = Catalogue("test_")
@@ -72,14 +73,6 @@ async def gateway() -> AsyncIterator[GatewayMetricsCollector]:
             gateway.table.put_secret(record.group, Secret(launch=record.launch, api_key="k"))
             gateway.table.put_endpoint(record)
         yield gateway.collector
-
-
-def endpoint(group: str) -> EndpointRecord:
-    return EndpointRecord(
-        group=group, pool="chat", node="n1", generation=1, launch=f"{group}-aaaaaaaa", url="http://127.0.0.1:1",
-        model="m", revision="r", tokenizer="", tokenizer_digest="d", context_length=4096, vocab_size=300,
-        max_running=8, max_queued=8,
-    )  # fmt: skip
 
 
 async def test_large_scrape_is_complete_and_yields(

@@ -28,16 +28,12 @@ from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import VECTORED_WRITE_BYTES, Poller
 from infctl_engine.protocol import WireFrame
-from tests.unit.gateway.delivery.test_readers import BATCH, FORMS, Reader, stream_of
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
-from tests.unit.gateway.upstream.test_connection import HEAD
+from tests.unit.gateway.byte_tokenizers import TOKENIZER, ids_of
+from tests.unit.gateway.engine_frames import HEAD, chunk
+from tests.unit.gateway.fake_streams import BATCH, FORMS, Reader, stream_of
 
 PARSED = replace(BATCH, parsing=ParserOptions(engine_calls=True))
 ENCODERS = {**FORMS, "parsed": partial(ParsedChatResponseEncoder, PARSED, 1, TOKENIZER, None, "r1")}
-
-
-def chunk(body: bytes) -> bytes:
-    return b"%x\r\n%b\r\n" % (len(body), body)
 
 
 def deltas_of(token: int):

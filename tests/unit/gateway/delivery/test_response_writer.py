@@ -14,17 +14,16 @@ from aiohttp.test_utils import TestServer
 from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
-from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.delivery.response_writer import HIGH_WATER, ResponseWriter
 from infctl_daemon.gateway.protocols.completions.response import CompletionResponseEncoder
-from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
+from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.poller import Poller
 from tests.support.clients.stream_client import until
-from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
+from tests.unit.gateway.fake_streams import Reader, answer_of, context, feed_tokens, jobs, stream_of
 
 
 class Transport(asyncio.Transport):
@@ -61,21 +60,6 @@ class Request:
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
-
-
-def jobs(count: int, logprobs: list[Logprobs] | None = None) -> list[GenerationJob]:
-    request = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
-    return [GenerationJob(request, [1, 2], Sampling(9), (), logprobs[i] if logprobs else None) for i in range(count)]
-
-
-def answer_of(count: int, stream: bool = True, keep_alive: float = 15.0, **batch: object) -> ResponseWriter:
-    request_batch = RequestBatch(
-        [j.request for j in jobs(count)], stream=stream, token_ids=True, include_usage=True, **batch
-    )  # type: ignore[arg-type]
-    answer = ResponseWriter(CompletionResponseEncoder(request_batch, 1, None, "r1"), request_batch, keep_alive)  # type: ignore[arg-type]
-    for job in jobs(count):
-        answer.join("r1", job)
-    return answer
 
 
 async def begun(answer: ResponseWriter) -> Transport:

@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.delivery.sse_response import SseResponse
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
-from tests.unit.gateway.delivery.test_response_writer import answer_of
+from tests.unit.gateway.fake_streams import answer_of
 
 HEADERS = {"x-infctl-request-id": "r1", "content-type": "text/event-stream"}
 

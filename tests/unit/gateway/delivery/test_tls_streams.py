@@ -23,9 +23,9 @@ from infctl_engine.protocol import GENERATE_PATH, WireFrame
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import in_process
 from tests.support.network.certs import Authority
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.delivery.test_fast_path import chunk
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
+from tests.unit.gateway.byte_tokenizers import TOKENIZER, ids_of
+from tests.unit.gateway.endpoint_records import endpoint
+from tests.unit.gateway.engine_frames import chunk
 
 BODY = {"model": "m", "prompt": [1], "max_tokens": 9_000_000, "stream": True}
 

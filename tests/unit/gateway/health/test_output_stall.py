@@ -13,8 +13,8 @@ from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from tests.support.clients.stream_client import until
-from tests.unit.gateway.delivery.test_readers import context
-from tests.unit.gateway.routing.test_table import record
+from tests.unit.gateway.endpoint_records import record
+from tests.unit.gateway.fake_streams import context
 
 
 class Attempt(SimpleNamespace):

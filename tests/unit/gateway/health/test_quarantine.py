@@ -15,7 +15,7 @@ from infctl.domain.routing.health.partition import (
 from infctl_daemon.gateway.health import quarantine as module
 from infctl_daemon.gateway.health.quarantine import Quarantine
 from infctl_daemon.gateway.routing.launch_health import HEALTHY
-from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.fake_streams import context
 
 HOSTS = {"a": "n1", "b": "n1", "c": "n2", "d": "n2"}
 

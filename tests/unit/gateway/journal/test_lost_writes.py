@@ -11,8 +11,8 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
 from tests.support.store.memory_store import MemoryStore
-from tests.unit.gateway.journal.test_token_log import KEY, record
-from tests.unit.gateway.server.test_long_requests import BODY, grow, silent_worker
+from tests.unit.gateway.silent_worker import BODY, grow, silent_worker
+from tests.unit.gateway.stored_requests import KEY, record
 
 STREAMED = BODY | {"stream": True}
 RESUME = {"x-infctl-resume": "on"}

@@ -17,7 +17,7 @@ from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.store.memory_store import MemoryStore
-from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
+from tests.unit.gateway.fake_streams import Reader, context, feed_tokens, stream_of
 
 KEY = Keys().stream("r1")
 

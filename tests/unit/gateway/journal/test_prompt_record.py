@@ -5,51 +5,30 @@ import pytest
 
 from infctl.domain.model import Contract
 from infctl.store.codec import decode, encode
-from infctl.store.records.cluster import EndpointRecord
 from infctl.store.records.streams import PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import (
     MAX_CHOICES,
     MAX_LOGPROBS,
     UnreadablePromptRecord,
     blocker,
-    prompt_record_of,
     restore_jobs,
 )
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.completions.request import read_completion
 from infctl_daemon.gateway.protocols.generate.request import read_generate
-from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import RequestBatch
-from infctl_daemon.gateway.request.options import JournalMode, RequestOptions
-from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
-from infctl_daemon.gateway.request.validation import validate
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import ENDPOINT
+from tests.unit.gateway.stored_requests import jobs_of, stored
 
-ENDPOINT = EndpointRecord(
-    group="a", pool="p", node="n", generation=1, launch="a-1", url="", model="m", revision="r", tokenizer="",
-    tokenizer_digest="", context_length=4096, vocab_size=256, max_running=1, max_queued=1, reasoning_parser="qwen3",
-    tool_call_parser="qwen25",
-)  # fmt: skip
 TOOL = b'{"type":"function","function":{"name":"look","parameters":{"type":"object","properties":{}}}}'
-
-
-def stored(api, batch, jobs=None):
-    caller = RequestContext(options=RequestOptions(resume=True))
-    prepared = PreparedRequest(caller, api, None, batch, jobs or jobs_of(batch), [], JournalMode.INTERVAL, "", 0.0)
-    return prompt_record_of("r1", 7, prepared, sync=False)
 
 
 def chat(extra: bytes = b"") -> RequestBatch:
     request = read_chat(b'{"model":"m","messages":[{"role":"user","content":"hi"}],"stream":true%s}' % extra)
     return fallback_batch(request, [1, 2, 3], ServedVariant(ENDPOINT, TOKENIZER))
-
-
-def jobs_of(batch: RequestBatch):
-    return [
-        validate(request, [1, 2, 3], context_length=4096, vocab_size=256, deterministic=False)
-        for request in batch.answers
-    ]
 
 
 @pytest.mark.parametrize(

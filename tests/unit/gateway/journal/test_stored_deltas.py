@@ -9,10 +9,10 @@ from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import DEFAULTS
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
-from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
-from tests.unit.gateway.journal.test_writer import running
-from tests.unit.gateway.protocols.test_chat_request import chat
-from tests.unit.gateway.resume.test_stored_request import KEYS, REQUEST, read_request, stream_of
+from tests.unit.gateway.endpoint_records import ENDPOINT
+from tests.unit.gateway.journal.running_writer import running
+from tests.unit.gateway.protocols.chats import chat
+from tests.unit.gateway.stored_requests import KEYS, REQUEST, read_request, stored, stream_of
 
 
 async def test_deltas_survive_two_takeovers():

@@ -8,9 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.store.codec import decode, encode
-from infctl.store.keys import Keys
-from infctl.store.records.cluster import StreamRecord
+from infctl.store.codec import decode
 from infctl.store.records.streams import PromptRecord, SegmentRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal import token_log as module
@@ -20,14 +18,8 @@ from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import DEFAULTS
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
-from tests.unit.gateway.journal.test_writer import running
-
-KEYS = Keys()
-KEY = KEYS.stream("r1")
-
-
-def record(owner: str, term: int, state: str = "DECODING") -> bytes:
-    return encode(StreamRecord(stream="r1", owner=owner, term=term, attempt=1, state=state, incarnation=7))
+from tests.unit.gateway.journal.running_writer import running
+from tests.unit.gateway.stored_requests import KEY, KEYS, record
 
 
 def fence_of(lost: list[int]) -> Fence:

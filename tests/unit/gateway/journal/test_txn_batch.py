@@ -8,7 +8,7 @@ from infctl.domain.errors import StoreError
 from infctl.ports.store import Compare, Get, Put
 from infctl_daemon.gateway.journal.txn_batch import MAX_BYTES, MAX_OPS, TxnBatcher, batches
 from tests.support.store.memory_store import MemoryStore
-from tests.unit.gateway.journal.test_writer import Counting
+from tests.unit.gateway.journal.running_writer import Counting
 
 
 async def test_concurrent_reads_are_merged() -> None:

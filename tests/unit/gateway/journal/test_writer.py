@@ -1,7 +1,6 @@
 """The journal writes the newest value of each key in batches, and survives an etcd outage."""
 
 import asyncio
-import contextlib
 
 from infctl.ports.store import Put
 from infctl_daemon.gateway.journal import writer as module
@@ -9,29 +8,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
 from tests.support.store.memory_store import MemoryStore
-
-
-class Counting(MemoryStore):
-    """Counts transactions and how many puts each had."""
-
-    def __init__(self):
-        super().__init__()
-        self.sizes: list[int] = []
-
-    async def txn(self, compares, then, orelse=(), *, timeout=5.0):
-        self.sizes.append(len(then))
-        return await super().txn(compares, then, orelse, timeout=timeout)
-
-
-@contextlib.asynccontextmanager
-async def running(store):
-    journal = JournalWriter(store)
-    task = asyncio.create_task(journal.run())
-    try:
-        yield journal
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+from tests.unit.gateway.journal.running_writer import Counting, running
 
 
 async def test_simultaneous_puts_share_a_transaction():

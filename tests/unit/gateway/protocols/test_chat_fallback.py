@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 from infctl.domain.parsing.output import ParserOptions
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.routing.worker_rpc import WorkerResponse
-from tests.unit.gateway.delivery.test_readers import stream_of
-from tests.unit.gateway.protocols.test_chat_parsed_response import CALL, TOKENIZER, TOOLS, answered
-from tests.unit.gateway.protocols.test_chat_request import read
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.fake_streams import stream_of
+from tests.unit.gateway.protocols.chats import CALL, TOOLS, answered, read
 
 
 def worker_with(**reply):

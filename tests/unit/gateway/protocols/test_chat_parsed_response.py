@@ -5,35 +5,11 @@ import json
 from typing import Any
 
 import pytest
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request.events import ErrorType
-from infctl.domain.request.replay import Sampling
-from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
-from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
-from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
-
-TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
-TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-TOKENIZER.decoder = decoders.ByteLevel()
-TOOLS = [{"type": "function", "function": {"name": "look"}}]
-CALL = '<tool_call>\n{"name": "look", "arguments": {"a": 1}}\n</tool_call>'
-
-
-def answered(
-    parsing: ParserOptions, text: str, *, stream: bool = False, ask: Any = None, stop: str | None = None
-) -> ResponseWriter:
-    """Return a response that has received `text` and finished."""
-    request = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
-    batch = RequestBatch([request], stream=stream, include_usage=True, parsing=parsing)
-    answer = ResponseWriter(ParsedChatResponseEncoder(batch, 1, TOKENIZER, ask, "r1"), batch)
-    part = answer.join("r1", GenerationJob(request, [1, 2], Sampling(9), ()))
-    ids = TOKENIZER.encode(text).ids
-    part.tokens(ids, text, len(ids), 0, "")
-    part.finish("stop", stop, "")
-    return answer
+from tests.unit.gateway.protocols.chats import CALL, TOOLS, answered
 
 
 def test_a_response_has_reasoning_tool_calls_and_reasoning_tokens() -> None:

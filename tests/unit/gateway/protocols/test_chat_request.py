@@ -1,32 +1,13 @@
 """Parsing and validation of chat requests."""
 
-import json
-
 import msgspec
 import pytest
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from infctl.domain.parsing.output import ParserOptions
-from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
-from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.request.prepared import ServedVariant
-
-USER = {"role": "user", "content": "x"}
-TOOL = {"type": "function", "function": {"name": "f", "parameters": {}}}
-
-ENDPOINT = EndpointRecord(
-    group="a", pool="p", node="n", generation=1, launch="a-1", url="http://x", model="m", revision="r", tokenizer="t",
-    tokenizer_digest="d", context_length=64, vocab_size=9, max_running=1, max_queued=1,
-)  # fmt: skip
-TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
-TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-TOKENIZER.decoder = decoders.ByteLevel()
-
-
-def chat(**fields):
-    return read_chat(json.dumps({"model": "m", "messages": [USER], **fields}).encode())
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.protocols.chats import ENDPOINT, TOOL, USER, chat, forced_schema, read
 
 
 def test_only_template_inputs_are_sent_for_rendering():
@@ -104,11 +85,6 @@ def test_an_impossible_tool_choice_is_rejected(fields, param):
     assert caught.value.param == param
 
 
-def forced_schema(request):
-    batch = fallback_batch(request, [1], ServedVariant(ENDPOINT, TOKENIZER))
-    return json.loads(batch.answers[0].sampling["json_schema"])
-
-
 def test_a_forced_call_is_a_grammar_over_the_tools_it_may_call():
     request = chat(tools=[TOOL, OTHER], tool_choice=NAMED, parallel_tool_calls=False)
     schema = forced_schema(request)
@@ -116,14 +92,6 @@ def test_a_forced_call_is_a_grammar_over_the_tools_it_may_call():
     assert [call["properties"]["name"]["enum"] for call in schema["items"]["anyOf"]] == [["f"]]
     several = forced_schema(chat(tools=[TOOL, OTHER], tool_choice="required"))
     assert "maxItems" not in several and len(several["items"]["anyOf"]) == 2
-
-
-def read(prompt: str, reasoning: str = "", calls: str = "", **fields) -> tuple[ParserOptions | None, dict, dict]:
-    """Return the parser options for `prompt`, and the parameters sent to the engine."""
-    record = msgspec.structs.replace(ENDPOINT, reasoning_parser=reasoning, tool_call_parser=calls)
-    batch = fallback_batch(chat(**fields), TOKENIZER.encode(prompt).ids, ServedVariant(record, TOKENIZER))
-    (generation,) = batch.answers
-    return batch.parsing, generation.sampling, generation.extra
 
 
 def test_the_groups_parsers_apply_unless_the_request_disables_them():

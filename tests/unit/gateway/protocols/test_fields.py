@@ -18,8 +18,8 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.validation import validate
 from infctl_daemon.gateway.tokenizer.byte_vocab import bytes_of
-from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, TOOL, USER, chat, forced_schema
-from tests.unit.gateway.tokenizer.test_detokenizer import FALLBACK
+from tests.unit.gateway.byte_tokenizers import FALLBACK, TOKENIZER
+from tests.unit.gateway.protocols.chats import ENDPOINT, TOOL, USER, chat, forced_schema
 
 READERS = {
     ChatBody: (read_chat, {"messages": [USER]}),

@@ -6,10 +6,10 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.hosted_tools import MAX_NAMES, ignored_names
 from infctl_daemon.gateway.request.prepared import ServedVariant
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.protocols import test_messages as messages
-from tests.unit.gateway.protocols.test_responses_request import LOOK, translated
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
+from tests.unit.gateway.protocols import messages_bodies as messages
+from tests.unit.gateway.protocols.responses_bodies import LOOK, translated
 
 SEARCH = {"type": "web_search"}
 

@@ -1,7 +1,5 @@
 """Anthropic's requests as chats, and its content blocks however the output is chunked."""
 
-import json
-
 import pytest
 
 from infctl.domain.parsing.output import ParserOptions
@@ -9,13 +7,11 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.image_parts import MediaPart
-from infctl_daemon.gateway.protocols.messages.request import read_messages
 from infctl_daemon.gateway.protocols.messages.response import BlockEncoder, anthropic_error
 from tests.support.clients.anthropic_events import content_of, events_of
-from tests.unit.gateway.delivery.test_readers import stream_of
+from tests.unit.gateway.fake_streams import stream_of
+from tests.unit.gateway.protocols.messages_bodies import LOOK, SEARCH, read
 
-LOOK = {"name": "look", "input_schema": {"type": "object"}}
-SEARCH = {"type": "web_search_20250305", "name": "web_search"}
 IMAGE = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "AAAA"}}
 PDF = {"type": "document", "source": {"type": "base64", "media_type": "application/pdf", "data": "AAAA"}}
 CALL = {"type": "tool_use", "id": "t1", "name": "look", "input": {"up": 1}}
@@ -27,11 +23,6 @@ def text(content):
 
 def user(*blocks):
     return {"role": "user", "content": list(blocks)}
-
-
-def read(*messages, **fields):
-    body = {"model": "m", "max_tokens": 8, "messages": messages or [{"role": "user", "content": "Hi"}], **fields}
-    return read_messages(json.dumps(body).encode())
 
 
 def test_the_history_of_an_agent_becomes_a_chat():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.gateway.protocols.test_chat_request import read
+from tests.unit.gateway.protocols.chats import read
 
 CONTINUED = {"messages": [{"role": "assistant", "content": "It is"}], "continue_final_message": True}
 

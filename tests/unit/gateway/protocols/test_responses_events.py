@@ -16,7 +16,7 @@ from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.validation import validate
-from tests.unit.gateway.protocols.test_responses_request import translated
+from tests.unit.gateway.protocols.responses_bodies import translated
 
 TEXT = "100% \N{GRINNING FACE} 漢字 EN and on EN"  # it ends with what could begin the stop string
 USAGE = Usage.of(1, 1)

@@ -9,20 +9,13 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.responses.items import pack_reasoning
 from infctl_daemon.gateway.protocols.responses.request import (
     ResponsesBody,
-    read_responses,
     render_responses,
     responses_error,
-    responses_request,
 )
 from infctl_daemon.gateway.request.prepared import ServedVariant
+from tests.unit.gateway.protocols.responses_bodies import LOOK, translated
 
 USER = {"role": "user", "content": "Hi"}
-LOOK = {"type": "function", "name": "look", "parameters": {"type": "object"}}
-
-
-def translated(**fields):
-    body = read_responses(json.dumps({"model": "m", "input": "Hi", **fields}).encode())
-    return responses_request(body, [], body.items)
 
 
 def call(name, arguments, call_id="c1"):

@@ -12,8 +12,9 @@ from infctl_daemon.gateway.protocols.messages.request import read_messages
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES
 from infctl_engine.protocol import Rendered
-from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, USER, chat
-from tests.unit.gateway.protocols.test_responses_request import translated
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.protocols.chats import ENDPOINT, USER, chat
+from tests.unit.gateway.protocols.responses_bodies import translated
 
 SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}}}
 FUNCTIONS = [{"name": "look", "parameters": SCHEMA, "strict": True}, {"name": "wait", "parameters": SCHEMA}]

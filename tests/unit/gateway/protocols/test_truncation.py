@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.responses.request import render_responses
 from infctl_daemon.gateway.request.prepared import ServedVariant
-from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER
-from tests.unit.gateway.protocols.test_responses_request import translated
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.protocols.chats import ENDPOINT
+from tests.unit.gateway.protocols.responses_bodies import translated
 
 CONTEXT = 4000
 

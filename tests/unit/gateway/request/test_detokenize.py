@@ -8,7 +8,7 @@ from infctl_daemon.gateway.request.detokenize import detokenizer_of
 from infctl_daemon.gateway.request.generation import GenerationRequest
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.validation import validate
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.endpoint_records import endpoint
 
 VOCABULARY = {"Hi": 0, "{}": 1, "<|return|>": 200002, "<|call|>": 200012}
 

@@ -1,22 +1,7 @@
 """Log probabilities stay aligned with the committed tokens across attempts."""
 
 from infctl_daemon.gateway.request.logprobs import BYTES_PER_ENTRY, Logprobs
-
-
-def meta(*entries, top=True, **fields):
-    meta_info = {
-        "output_token_logprobs": [[v, t, None] for v, t in entries],
-        "output_token_logprobs_length": len(entries),
-    }
-    if top:
-        meta_info["output_top_logprobs"] = [[[v, t, None]] for v, t in entries]
-    return {**meta_info, **fields}
-
-
-def commit_frame(logprobs, meta_info, start, ids, skip=0):
-    logprobs.on_meta(meta_info, start, ids)
-    logprobs.commit(skip, len(ids) - skip)
-    logprobs.offsets += [0] * (len(ids) - skip)
+from tests.unit.gateway.engine_frames import commit_frame, meta
 
 
 def test_cumulative_lists_are_taken_once():

@@ -8,7 +8,7 @@ from infctl.store.records.cluster import PromptAffixes, Secret
 from infctl_daemon.gateway.request.tokenize import LONG, encode, encode_within
 from infctl_daemon.gateway.routing.variants import Variants
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.endpoint_records import endpoint
 
 
 @pytest.mark.parametrize("length", [1, LONG + 1])

@@ -6,7 +6,7 @@ import pytest
 
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request.tokenize import LONG, encode
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
 
 
 async def test_long_texts_do_not_block_the_event_loop() -> None:

@@ -10,7 +10,7 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.errors import ClientError
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.resume.test_other_principal import ANN, ID, STREAM
+from tests.unit.gateway.stored_requests import ANN, ID, STREAM
 
 
 async def test_resume_waits_for_the_owners_write():

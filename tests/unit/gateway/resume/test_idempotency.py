@@ -16,7 +16,7 @@ from infctl_daemon.gateway.resume.idempotency import IdempotencyBinding, Idempot
 from infctl_daemon.gateway.resume.takeover import LookupFailed
 from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from tests.support.store.memory_store import MemoryStore
-from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.fake_streams import context
 
 
 class Gateway:

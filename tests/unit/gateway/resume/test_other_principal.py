@@ -4,21 +4,14 @@ import pytest
 
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
-from infctl.store.records.cluster import StreamRecord
 from infctl.store.records.streams import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from tests.support.clusters.in_process import in_process
+from tests.unit.gateway.stored_requests import ANN, ID, STREAM
 
-ID = "r" + "2" * 26
-ANN = Principal("ann")
 BOB = Principal("bob")
-# its gateway is lost, and was on another host, so nothing probes it
-STREAM = StreamRecord(
-    stream=ID, principal="ann", owner="lost", owner_peer="http://127.0.0.1:1", owner_loopback="elsewhere", term=1,
-    attempt=1, state="DECODING",
-)  # fmt: skip
 
 
 async def test_takeover_checks_the_principal():

@@ -15,7 +15,7 @@ from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.upstream.request import address
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
-from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.fake_streams import context
 
 
 @pytest.mark.filterwarnings("ignore::aiohttp.web.NotAppKeyWarning")

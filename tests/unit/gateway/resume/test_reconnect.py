@@ -33,9 +33,10 @@ from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from tests.support.clusters.in_process import in_process
 from tests.support.store.memory_store import MemoryStore
-from tests.unit.gateway.delivery.test_readers import BATCH, Reader, context, feed_tokens, stream_of
-from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
+from tests.unit.gateway.byte_tokenizers import TOKENIZER, ids_of
+from tests.unit.gateway.endpoint_records import ENDPOINT
+from tests.unit.gateway.fake_streams import BATCH, Reader, context, feed_tokens, stream_of
+from tests.unit.gateway.stored_requests import stored
 
 RECORD = StreamRecord(
     stream="r1", owner="a", term=1, attempt=1, state="DECODING", owner_peer="http://127.0.0.1:7", owner_loopback="here",

@@ -2,43 +2,17 @@
 
 import asyncio
 import dataclasses
-from types import SimpleNamespace
 
 import pytest
 
-from infctl.store.codec import encode
-from infctl.store.keys import Keys
-from infctl.store.records.cluster import StreamRecord
-from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.request.logprobs import Logprobs
-from infctl_daemon.gateway.resume.stored_request import StoredRequest, make_reads, read_stored
-from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import DEFAULTS
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
-from tests.unit.gateway.journal.test_writer import running
-from tests.unit.gateway.request.test_logprobs import commit_frame, meta
-
-KEYS = Keys()
-REQUEST = "r" + "a" * 26
-
-
-def stream_of(name: str, logprobs: Logprobs | None = None) -> SimpleNamespace:
-    state = SimpleNamespace(epoch=SimpleNamespace(term=1), owned=True)
-    fence = Fence(KEYS.stream(name), "a", 7, 1, lambda term: None)
-    job = SimpleNamespace(logprobs=logprobs, deltas=[])
-    caller = SimpleNamespace(principal=ANYONE)
-    return SimpleNamespace(id=name, tokens=[], buffer=None, fence=fence, state=state, job=job, caller=caller)
-
-
-async def read_request(store: MemoryStore, term: int = 1) -> StoredRequest:
-    for name in (f"{REQUEST}00", f"{REQUEST}01"):
-        record = StreamRecord(stream=name, owner="a", term=term, attempt=1, state="DECODING")
-        await store.put(KEYS.stream(name), encode(record))
-    stored = read_stored(KEYS, (await store.txn([], make_reads(KEYS, REQUEST))).gets)
-    assert stored is not None
-    return stored
+from tests.unit.gateway.engine_frames import commit_frame, meta
+from tests.unit.gateway.journal.running_writer import running
+from tests.unit.gateway.stored_requests import KEYS, REQUEST, read_request, stream_of
 
 
 @pytest.mark.parametrize("top", [1, 40])

@@ -8,8 +8,8 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from infctl_daemon.gateway.request import images
 from tests.support.clusters.in_process import with_engine
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
 
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "Hi"}]}
 

@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from infctl.domain.routing.health.circuit_breaker import CircuitBreaker
 from infctl.domain.routing.queues.peer_load import PeerLoad
-from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl.store.records.cluster import FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, Liveness
 from infctl_daemon.gateway.routing.table import MAX_FAULTS, RoutingTable
+from tests.unit.gateway.endpoint_records import record
 
 groups = st.sampled_from(["a", "b", "c"])
 numbers = st.integers(1, 2)
@@ -37,14 +38,6 @@ update_lists = st.lists(
     ),
     max_size=25,
 )  # fmt: skip
-
-
-def record(group: str, number: int) -> EndpointRecord:
-    return EndpointRecord(
-        group=group, pool="p", node="n", generation=number, launch=f"{group}-{number}", url="http://h:1", model="m",
-        revision="r", tokenizer="/t", tokenizer_digest=group, context_length=100 * number, vocab_size=9, max_running=4,
-        max_queued=4,
-    )  # fmt: skip
 
 
 class Cluster:

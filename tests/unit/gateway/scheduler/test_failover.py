@@ -27,7 +27,7 @@ from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
 from infctl_daemon.gateway.scheduler.blame.verdict_store import VerdictStore
 from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.queues.replay_queue import ReplayQueue
-from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.fake_streams import context
 
 E2 = Epoch(1, 2)
 JUDGING_SECONDS = 0.01

@@ -6,10 +6,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from tests.support.clients.stream_client import until
-from tests.support.clusters.in_process import with_engine
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.server.test_pipeline import serve
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.support.clusters.in_process import serve, with_engine
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
 
 
 async def test_a_newcomer_does_not_take_a_slot_that_has_yet_to_be_offered():

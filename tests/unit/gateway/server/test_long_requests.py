@@ -1,13 +1,11 @@
 """Requests that run for long: their deadlines, their keys in etcd, and their relay by another gateway."""
 
-import asyncio
-import contextlib
 from dataclasses import replace
 
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
+from aiohttp.test_utils import TestServer, make_mocked_request
 from msgspec.structs import replace as replace_field
 
 from infctl.domain.request import events as ev
@@ -18,41 +16,8 @@ from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, idempotency_key
 from infctl_daemon.gateway.resume import peers
 from infctl_daemon.gateway.resume.stored_request import make_reads, read_stored
 from tests.support.clients.stream_client import until
-from tests.support.clusters.in_process import in_process, with_engine
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
-
-BODY = {"model": "m", "prompt": [1, 2], "max_tokens": 1000}
-
-
-@contextlib.asynccontextmanager
-async def silent_worker():
-    """Yield a gateway that journals, and its client. The worker accepts requests and never answers."""
-
-    async def hang(request):
-        await asyncio.Event().wait()
-
-    engine = web.Application()
-    engine.router.add_post("/generate", hang)
-    async with (
-        with_engine(engine, endpoint("a"), TOKENIZER) as gateway,
-        TestClient(TestServer(gateway.client_app)) as client,
-    ):
-        parts = (gateway.expiring_lease, gateway._live_lease, gateway.journal, gateway.token_log)
-        tasks = [asyncio.create_task(part.run()) for part in parts]
-        try:
-            await until(lambda: gateway.expiring_lease.id, 10, "a lease")
-            yield gateway, client
-        finally:
-            for stream in list(gateway.registry.streams.values()):
-                stream.feed(ev.CancelRequested("test"))
-            for task in tasks:
-                task.cancel()
-
-
-def grow(stream, count):
-    state = stream.state
-    stream.feed(ev.TokensArrived(state.epoch, state.launch, state.committed, count), [70] * count)
+from tests.support.clusters.in_process import in_process
+from tests.unit.gateway.silent_worker import BODY, grow, silent_worker
 
 
 @pytest.mark.parametrize(

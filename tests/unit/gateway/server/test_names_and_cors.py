@@ -14,8 +14,8 @@ from infctl.config.origin import origin
 from infctl.config.security.access import Access
 from infctl.store.records.cluster import PoolSpec, Secret
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
 
 KEYS = {"all": [], "limited": ["small"]}
 PAGE = "https://chat.example.com"

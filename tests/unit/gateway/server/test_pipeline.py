@@ -2,25 +2,13 @@
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import make_mocked_request
 
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.protocols.generate.request import read_generate
-from infctl_daemon.gateway.request.context import BODY
 from infctl_daemon.gateway.server import pipeline as module
-from infctl_daemon.gateway.server.model_names import ResolvedModel
-from infctl_daemon.gateway.streams.abort import ARRIVAL, Arrival
 from tests.support.clients.stream_client import until
-from tests.support.clusters.in_process import with_engine
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
-
-
-async def serve(gateway, stream=True):
-    request = make_mocked_request("POST", "/generate")
-    request[BODY] = b'{"model": "m", "input_ids": [1, 2], "stream": %b}' % (b"true" if stream else b"false")
-    request[ARRIVAL] = Arrival("", ())
-    return await gateway.pipeline.serve(request, "generate", read_generate(request[BODY]), ResolvedModel("m", "m"))
+from tests.support.clusters.in_process import serve, with_engine
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
 
 
 async def test_queued_request_is_refused_during_shutdown() -> None:

@@ -18,7 +18,7 @@ from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd
 from infctl_daemon.gateway.upstream.frames import CumulativeReader, Frame
 from infctl_engine.protocol import PARSED_DIFFERENTLY, PARSER_FAILED
-from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.fake_streams import context
 
 EPOCH = Epoch(1, 2)
 

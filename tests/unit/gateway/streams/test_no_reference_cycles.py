@@ -15,8 +15,8 @@ from infctl_daemon.gateway.upstream import connection as upstream
 from infctl_daemon.gateway.upstream.connection import EngineConnection
 from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.request import http_request
-from tests.unit.gateway.delivery.test_readers import feed_tokens, stream_of
-from tests.unit.gateway.upstream.test_connection import HEAD, Listener
+from tests.unit.gateway.engine_frames import HEAD, Listener
+from tests.unit.gateway.fake_streams import feed_tokens, stream_of
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import Phase
 from infctl_daemon.gateway.streams.stream import Stream
-from tests.unit.gateway.delivery.test_readers import Reader, feed_tokens, observe, stream_of
+from tests.unit.gateway.fake_streams import Reader, feed_tokens, observe, stream_of
 
 
 def make_stream_with_reader() -> tuple[Stream, Reader]:

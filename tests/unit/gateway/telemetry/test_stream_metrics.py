@@ -18,7 +18,7 @@ from infctl.store.records.cluster import EventRecord
 from infctl_daemon.gateway.metrics import ENDED, MIGRATIONS
 from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
-from tests.unit.gateway.delivery.test_readers import context, feed_tokens, observe, stream_of
+from tests.unit.gateway.fake_streams import context, feed_tokens, observe, stream_of
 
 
 @pytest.mark.parametrize(

@@ -32,9 +32,9 @@ from infctl_daemon.runtime.otlp import OtlpExporter
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import with_engine
 from tests.support.monitoring.collector import Collector
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.delivery.test_readers import PROMPT, REQUEST
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
+from tests.unit.gateway.fake_streams import PROMPT, REQUEST
 
 PARENT = TraceParent("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331", True)
 

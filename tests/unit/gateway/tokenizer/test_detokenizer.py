@@ -7,22 +7,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl_daemon.gateway.tokenizer.byte_vocab import pieces_of
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
-
-
-def byte_tokenizer() -> Tokenizer:
-    """Every byte is a token, as at the worst split of a byte-level BPE."""
-    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
-    tokenizer = Tokenizer(models.BPE(vocab={c: i for i, c in enumerate(alphabet)}, merges=[]))
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    return tokenizer
-
-
-TOKENIZER = byte_tokenizer()
-
-
-def ids_of(text: str) -> list[int]:
-    return TOKENIZER.encode(text).ids
+from tests.unit.gateway.byte_tokenizers import FALLBACK, TOKENIZER, ids_of
 
 
 @given(st.text(alphabet=st.characters(blacklist_categories=("Cs",)), max_size=20), st.integers(1, 7))
@@ -161,16 +146,6 @@ def test_stopped_finds_the_stop_string(output, stop):
     assert Detokenizer(TOKENIZER, []).find_stop_string(ids_of(output)) == ""
 
 
-def fallback_tokenizer() -> Tokenizer:
-    """As in Llama 2: a character that is not in the vocabulary is spelt as byte tokens."""
-    vocab = [*(f"<0x{byte:02X}>" for byte in range(256)), "a", "▁"]
-    tokenizer = Tokenizer(models.BPE({token: i for i, token in enumerate(vocab)}, [], byte_fallback=True))
-    steps = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
-    tokenizer.decoder = decoders.Sequence(steps)
-    return tokenizer
-
-
-FALLBACK = fallback_tokenizer()
 SPELT = st.text(alphabet="a▁é漢😀", min_size=1, max_size=24)
 
 

@@ -10,10 +10,9 @@ from aiohttp import web
 
 from infctl_daemon.gateway.errors import ClientError
 from tests.support.clients.stream_client import until
-from tests.support.clusters.in_process import with_engine
-from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.server.test_pipeline import serve
-from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+from tests.support.clusters.in_process import serve, with_engine
+from tests.unit.gateway.byte_tokenizers import TOKENIZER
+from tests.unit.gateway.endpoint_records import endpoint
 
 
 @pytest.mark.parametrize(

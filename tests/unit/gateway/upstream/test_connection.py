@@ -12,27 +12,7 @@ from infctl_daemon.gateway.upstream.connection import EngineConnection
 from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.request import http_request
-
-HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
-
-
-class Listener:
-    def __init__(self):
-        self.ids: list[int] = []
-        self.ended = asyncio.get_running_loop().create_future()
-
-    def on_frame(self, frame):
-        self.ids += frame.ids
-
-    def on_drained(self, fast_paths, fd): ...
-
-    def on_end(self, end):
-        self.ended.set_result(end)
-
-
-def frame(count, blank=b"\n\n"):
-    ids = b",".join(b"%d" % n for n in range(1, count + 1))
-    return b'data: {"text":"t","output_ids":[' + ids + b'],"meta_info":{"id":"r","finish_reason":null}}' + blank
+from tests.unit.gateway.engine_frames import HEAD, Listener, frame
 
 
 async def receive(pieces, before=lambda: None, poller=None, reset=False):

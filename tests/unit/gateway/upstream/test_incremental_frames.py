@@ -5,7 +5,7 @@ import json
 import pytest
 
 from infctl_daemon.gateway.upstream.frames import BadFrame, IncrementalReader
-from tests.unit.gateway.delivery.test_fast_path import chunk
+from tests.unit.gateway.engine_frames import chunk
 
 
 def frame(at, ids, **fields):

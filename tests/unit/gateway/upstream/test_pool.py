@@ -12,8 +12,7 @@ from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 from infctl_daemon.gateway.upstream.request import http_request
 from tests.support.clients.stream_client import until
-from tests.unit.gateway.delivery.test_fast_path import chunk
-from tests.unit.gateway.upstream.test_connection import HEAD, Listener, frame
+from tests.unit.gateway.engine_frames import HEAD, Listener, chunk, frame
 
 
 class Engine:

@@ -1,23 +1,14 @@
 """The dashboard's model: row order, alerts, recovery figures and latency history."""
 
 from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
-from typing import Any
+from datetime import timedelta
 
 import pytest
 
-from infctl.store.codec import encode
-from infctl.store.keys import Keys
 from infctl.store.records.cluster import (
-    EndpointRecord,
     EventRecord,
-    Generation,
-    GroupSpec,
     GroupStatus,
-    NodeLease,
     NodeStatus,
-    PoolSpec,
-    StreamRecord,
 )
 from infctl.store.records.gateways import GatewayRecord, LaunchLoad
 from infctl.store.records.gpus import FindingRecord, GpuRecord
@@ -33,47 +24,9 @@ from infctl.view.dashboard.summary import measure_recovery, summary_lines
 from infctl.view.documents.build import documents
 from infctl.view.documents.columns import Column
 from infctl.view.kinds import Kind
-from infctl.view.state.reducer import change
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
-
-K = Keys()
-NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
-
-
-def put(snapshot: Snapshot, key: str, record: Any) -> tuple[str, ...]:
-    parts = K.parts(key)
-    change(snapshot, parts, encode(record) if record is not None else None, 1)
-    return parts
-
-
-def stream(name: str, committed: int = 0, group: str = "a", **more: Any) -> StreamRecord:
-    return StreamRecord(
-        stream=name, owner="gw", term=1, attempt=1, state="DECODING", group=group, launch=f"{group}-1",
-        committed=committed, **more,
-    )  # fmt: skip
-
-
-def serving_snapshot() -> Snapshot:
-    """Two groups that serve on one node."""
-    snapshot = Snapshot()
-    put(snapshot, K.node_lease("n"), NodeLease(node="n", boot_id="b", incarnation="i"))
-    put(snapshot, K.pool_spec("p"), PoolSpec(name="p", model="m"))
-    for name in ("a", "b"):
-        spec = GroupSpec(name=name, pool="p", node="n", model_path="/m", max_running=4, max_queued=4)
-        put(snapshot, K.group_spec(name), spec)
-        put(snapshot, K.group_status(name), GroupStatus(group=name, node="n", phase="ready", launch=f"{name}-1"))
-        put(snapshot, K.group_generation(name), Generation(generation=3, launch=f"{name}-1"))
-        put(snapshot, K.endpoint(name), endpoint(name))
-    put(snapshot, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u"))
-    return snapshot
-
-
-def endpoint(name: str, state: str = "ready") -> EndpointRecord:
-    return EndpointRecord(
-        group=name, pool="p", node="n", generation=3, launch=f"{name}-1", url="u", model="m", revision="r",
-        tokenizer="t", tokenizer_digest="d", context_length=1, vocab_size=1, max_running=4, max_queued=4, state=state,
-    )  # fmt: skip
+from tests.unit.view.snapshots import NOW, K, endpoint, put, serving_snapshot, stream
 
 
 def streams(snapshot: Snapshot) -> list[Row]:

@@ -6,7 +6,7 @@ from infctl.view.describe.context import PageContext
 from infctl.view.explain.bystanders import bystander_views
 from infctl.view.explain.fault import fault
 from infctl.view.explain.pages import endpoint
-from tests.unit.view.dashboard.test_board import NOW, K, put, serving_snapshot
+from tests.unit.view.snapshots import NOW, K, put, serving_snapshot
 
 
 def test_explain_merges_the_gateways_reports() -> None:

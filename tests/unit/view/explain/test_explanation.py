@@ -12,7 +12,7 @@ from infctl.view.explain.explanation import Explanation
 from infctl.view.explain.stream import stream
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
-from tests.unit.view.describe.test_pages import AT, LAUNCH, NOW, healthy_snapshot, page_text
+from tests.unit.view.describe.healthy_group import AT, LAUNCH, NOW, healthy_snapshot, page_text
 
 LATER = "2026-01-02T03:04:30.000Z"
 

@@ -10,7 +10,7 @@ from infctl.view.explain.endpoint import signals
 from infctl.view.explain.wait_condition import WaitCondition, evaluate, exists, parse
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
-from tests.unit.view.describe.test_pages import AT, LAUNCH, healthy_snapshot
+from tests.unit.view.describe.healthy_group import AT, LAUNCH, healthy_snapshot
 
 READY = WaitCondition("Ready")
 

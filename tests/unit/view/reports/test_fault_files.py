@@ -4,8 +4,7 @@ import json
 
 from infctl.store.keys import Keys
 from infctl.view.reports.fault_files import BundleRedactor, fault_files
-from tests.unit.view.dashboard.test_board import NOW, put, stream
-from tests.unit.view.explain.test_fault import add_event, faulty_snapshot
+from tests.unit.view.snapshots import NOW, add_event, faulty_snapshot, put, stream
 
 K = Keys()
 

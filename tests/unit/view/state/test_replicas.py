@@ -20,7 +20,7 @@ from infctl.view.kinds import Kind
 from infctl.view.redact import REDACTED
 from infctl.view.state.replicas import is_outdated
 from infctl.view.state.snapshot import Snapshot
-from tests.unit.view.describe.test_pages import NOW, healthy_snapshot, page, page_text
+from tests.unit.view.describe.healthy_group import NOW, healthy_snapshot, page, page_text
 
 
 def by_hand(**changed: Any) -> Snapshot:

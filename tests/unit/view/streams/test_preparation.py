@@ -17,7 +17,7 @@ from infctl.view.explain.stream import stream as explain_stream
 from infctl.view.kinds import Kind
 from infctl.view.streams.gateway_models import StreamInfo
 from infctl.view.streams.report import page_of, report
-from tests.unit.view.dashboard.test_board import NOW, K, put, serving_snapshot, stream
+from tests.unit.view.snapshots import NOW, K, put, serving_snapshot, stream
 
 PREPARATION = PreparationRecord(group="b", source="healthy", why="moved by ann", tokens=900, prefilled=0)
 MOVING = stream("r1", preparation=PREPARATION)

@@ -10,7 +10,7 @@ from infctl.view.gpu.sample import LiveGpu, LiveGpus
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.top.columns import COLUMNS
 from infctl.view.top.loads import TopKind, loads
-from tests.unit.view.describe.test_pages import LAUNCH, healthy_snapshot
+from tests.unit.view.describe.healthy_group import LAUNCH, healthy_snapshot
 
 NOW = datetime(2026, 1, 2, 3, 5, tzinfo=UTC)
 
