@@ -29,6 +29,27 @@ def test_no_vague_names():
     assert [p for p, text in SOURCES.items() if p.stem in ("utils", "helpers", "misc") or vague.search(text)] == []
 
 
+def list_imports(text):
+    """Return the dotted name of everything that a module imports."""
+    names = []
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            package = "." * node.level + (node.module or "")
+            names += [f"{package}.{alias.name}" for alias in node.names]
+    return names
+
+
+def test_nothing_imports_a_test_file():
+    """What tests share belongs in `tests/support`, in a module beside them, or in a `conftest.py`."""
+    test_file = re.compile(r"(tests\b.*|\..*)?\btest_")  # but not a library's, such as aiohttp.test_utils
+    texts = {path: path.read_text() for top in ("bench", "tests") for path in (ROOT / top).rglob("*.py")}
+    candidates = [path for path, text in texts.items() if re.search(r"(?<!def )\btest_", text)]  # parsing all is slow
+    imports = [(path, name) for path in candidates for name in list_imports(texts[path])]
+    assert [f"{path.relative_to(ROOT)}: {name}" for path, name in imports if test_file.match(name)] == []
+
+
 def test_nothing_installs_infctl_by_name():
     """The project is not on PyPI, so its name could install a stranger's package."""
     by_name = re.compile(
