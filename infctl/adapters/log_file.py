@@ -1,6 +1,5 @@
-"""Reads a log as text lines, whatever its compression, encoding, colours and line ends. Memory use is bounded."""
+"""Reads a log as text lines, whatever its compression, colours and line ends. Memory use is bounded."""
 
-import codecs
 import importlib
 import io
 import re
@@ -26,19 +25,11 @@ _UNSUPPORTED_FORMATS = {
     (0, b"\x89PNG"): ("a PNG image", "save the log as text"),
     (0, b"\xff\xd8\xff"): ("a JPEG image", "save the log as text"),
 }
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-_WIDE_ENCODINGS = {"utf-16-le": re.compile(rb"(?:[^\0]\0){4}"), "utf-16-be": re.compile(rb"(?:\0[^\0]){4}")}
-# terminal escapes, also as `cat -v`, rsyslog and the clipboard spell them; NULs; invisible characters
+# terminal escapes, also as `cat -v`, rsyslog and the clipboard spell them; invisible characters
 _INVISIBLE = re.compile(
     r"(?:\x1b|\^\[|#033|\u241b)(?:\[[0-9;:?]{0,32}[A-Za-z]|\([AB0])|\x1b\][^\x07\x1b]{0,256}(?:\x07|\x1b\\)"
-    r"|[\0\xad\u200b-\u200f\u2060\ufeff]"
+    r"|[\xad\u200b-\u200f\u2060\ufeff]"
 )
-_UNDECODED = re.compile("[\udc80-\udcff]")
 
 
 def text_lines(log: BinaryIO, name: str) -> Iterator[str]:
@@ -47,14 +38,14 @@ def text_lines(log: BinaryIO, name: str) -> Iterator[str]:
     head = stream.peek(512)
     layers: list[str] = []
     try:
-        while len(layers) < _MAX_LAYERS and (kind := _match_prefix(_COMPRESSED, head)):
+        while len(layers) < _MAX_LAYERS and (kind := _find_compression(head)):
             layers.append(kind)
             stream = io.BufferedReader(importlib.import_module(kind).open(stream))
             head = stream.peek(512)
         for (offset, magic), (file_type, hint) in _UNSUPPORTED_FORMATS.items():
             if head.startswith(magic, offset):
                 raise UsageError(f"{name} is {file_type}, not a text log", hint=hint)
-        yield from _decode_lines(stream, head)
+        yield from _decode_lines(stream)
     except UsageError:
         raise
     except Exception as error:  # each decompressor has its own error types
@@ -63,20 +54,20 @@ def text_lines(log: BinaryIO, name: str) -> Iterator[str]:
         raise UsageError(f"{name}: its {layers[-1]} data is damaged or cut short: {error}") from None
 
 
-def _match_prefix(table: dict[bytes, str], head: bytes) -> str:
-    return next((value for start, value in table.items() if head.startswith(start)), "")
+def _find_compression(head: bytes) -> str:
+    return next((kind for magic, kind in _COMPRESSED.items() if head.startswith(magic)), "")
 
 
-def _decode_lines(stream: Any, head: bytes) -> Iterator[str]:
-    """Without its NULs, ASCII in any other wide encoding reads as UTF-8, also if it was appended to a UTF-8 log."""
-    wide_encoding = _match_prefix(_BYTE_ORDER_MARKS, head) or next(
-        (name for name, start in _WIDE_ENCODINGS.items() if start.match(head)), ""
-    )
-    text = io.TextIOWrapper(stream, wide_encoding or "utf-8", "replace" if wide_encoding else "surrogateescape")
+def _decode_lines(stream: Any) -> Iterator[str]:
+    """Read the stream as UTF-8, with a space for each broken byte and each no-break space.
+
+    The driver writes ASCII, and ASCII in UTF-16 is the same bytes between NULs. So its messages survive in any common
+    encoding, even in a log that mixes several.
+    """
+    text = io.TextIOWrapper(stream, "utf-8", "replace", newline="\n")  # a NUL may stand between CR and LF
     overlap = ""
     while part := text.readline(_MAX_LINE):
-        line = overlap + part
+        visible = _INVISIBLE.sub("", (overlap + part).replace("\0", ""))
+        visible = visible.replace("\ufffd", " ").replace("\xa0", " ")
         overlap = "" if part.endswith("\n") else part[-_OVERLAP:]
-        if not line.isascii() and _UNDECODED.search(line):
-            line = line.encode("utf-8", "surrogateescape").decode("cp1252", "replace")
-        yield _INVISIBLE.sub("", line.rstrip("\n"))
+        yield from visible.rstrip("\r\n").split("\r")

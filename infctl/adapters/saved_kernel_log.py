@@ -12,7 +12,6 @@ from typing import BinaryIO
 from infctl.adapters.log_file import text_lines
 from infctl.domain.gpu.kernel.parse import parse
 
-_WIDE_ENCODINGS = ("utf-16-le", "utf-16-be")
 _KEYWORDS = ("nvrm", "xid", "suppressed", "fallen")
 # the start of a driver message, however it is spaced or capitalised, and also without `NVRM:`
 _START = re.compile(
@@ -52,14 +51,10 @@ class SavedKernelLog:
         for raw in self._lines:
             self.number += 1
             self.empty = self.empty and raw.strip() in ("", "-- No entries --")
-            text = self.text = html.unescape(_from_json(raw) if raw.startswith("{") else raw)
+            text = self.text = html.unescape(_from_json(raw) if raw.lstrip().startswith("{") else raw)
             self._has_text = self._has_text or bool(_TEXT.search(text))
             if not text.isprintable() and len(_BINARY.findall(text)) > 3:
                 self._note_problem("is binary data, perhaps a compressed log that was appended")
-            elif not text.isascii() and any(
-                b"NVRM" in text.encode(encoding, "replace") for encoding in _WIDE_ENCODINGS
-            ):
-                self._note_problem("is in another encoding than the lines before it")
             elif self.number < 8 and _DENIED.search(text):
                 self._note_problem(f"shows that the log could not be read: {text.strip()[:80]}")
             lower = text.lower()

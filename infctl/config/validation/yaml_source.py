@@ -4,7 +4,6 @@ Only a syntax error or an exceeded limit stops parsing; all other problems are c
 is ten, `1e3` a thousand, `12:30` text), and `check` restores the spelling of any value that is meant as text.
 """
 
-import codecs
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -29,6 +28,13 @@ _PLAIN_SCALARS = {
     "float": r"[-+]?([0-9][0-9_]*(\.[0-9_]*)?|\.[0-9][0-9_]*)([eE][-+]?[0-9]+)?",
     "merge": r"<<",
 }
+
+
+class _Decoder(yaml.reader.Reader):
+    """PyYAML's reader of bytes. Its `buffer` holds the text, with any byte order mark and a final NUL."""
+
+    def check_printable(self, data: str) -> None:
+        """Accept every character: `parse` refuses those that YAML forbids, and names their line."""
 
 
 class _Loader(yaml.SafeLoader):
@@ -131,11 +137,11 @@ def read_text(source: BinaryIO, file: str) -> str:
     if len(raw) > MAX_BYTES:
         raise ConfigError(f"{file}: larger than the limit of {MAX_BYTES >> 20} MiB")
     try:
-        text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = raw.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{file}:{line}: not UTF-8 text ({error.reason} at byte {error.start})") from None
-    return re.sub(r"\r\n?", "\n", text)
+        text = _Decoder(raw).buffer
+    except yaml.reader.ReaderError as error:
+        line = raw.count(b"\n", 0, error.position) + 1
+        raise ConfigError(f"{file}:{line}: not UTF-8 text ({error.reason} at byte {error.position})") from None
+    return re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff").removesuffix("\0"))
 
 
 def parse(text: str, file: str) -> list[Document]:

@@ -26,6 +26,8 @@ FORMS = {
     **{module.__name__: module.compress(LOG.encode()) for module in (gzip, bz2, lzma)},
     "gzip of coloured UTF-16": gzip.compress(COLOURED.encode("utf-16")),
     "UTF-16 appended": b"[ 1.0] a first line\n" + LOG.encode("utf-16"),
+    "UTF-8 appended": "a line\n".encode("utf-16") + LOG.encode(),
+    "broken bytes": b"\xff\xc3 usb\n" + LOG.encode().replace(b"error", b"err\xf0r"),
     "NULs after a crash": b"\0" * 4096 + LOG.encode(),
     "coloured": COLOURED,
     "cat -v": COLOURED.replace("\x1b", "^["),
@@ -60,6 +62,13 @@ def test_every_form_gives_the_same_faults(form):
     assert warning == ""
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("log", [LOG, FORMS["journal JSON"]], ids=["dmesg", "journal JSON"])
+def test_a_log_saved_on_windows_gives_the_same_entries(log, encoding):
+    faults = log.partition("\n")[2].replace("é", "e")
+    assert read(faults.replace("\n", "\r\n").encode(encoding)) == read(faults)
+
+
 def tar():
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as archive:
@@ -90,10 +99,9 @@ def test_other_files_are_refused_by_name(data, name):
         ("a line\nthe monitor reported Xid 79\n", "line 2 mentions a GPU fault"),
         (base64.encodebytes(LOG.encode()), "no readable text"),
         (b"a line\n" + bytes(range(256)), "binary data"),
-        ("a line\n".encode("utf-16") + LOG.encode(), "another encoding"),
         ("dmesg: read kernel buffer failed: Operation not permitted\n", "could not be read"),
     ],
-    ids=["wrapped", "retold", "base64", "binary", "UTF-8 appended", "dmesg failed"],
+    ids=["wrapped", "retold", "base64", "binary", "dmesg failed"],
 )
 def test_unreadable_log_gives_a_warning(data, words):
     assert words in read(data)[1]
