@@ -79,8 +79,7 @@ def _dispatch(argv: list[str]) -> int:
     import gc
 
     gc.set_threshold(50_000, 20, 100)  # imports create no garbage, so collecting during them only wastes time
-    from typer import Abort, Exit
-    from typer._click.exceptions import ClickException, UsageError
+    from typer import Abort, Exit, TyperException
 
     from infctl.cli import io
     from infctl.cli.app import build
@@ -96,13 +95,11 @@ def _dispatch(argv: list[str]) -> int:
     except Abort:
         io.err("aborted")
         return 1
-    except UsageError as error:
-        command_path = error.ctx.command_path if error.ctx is not None else "infctl"
+    except TyperException as error:
+        context = getattr(error, "ctx", None)  # only usage errors have one, and their class is private
+        command_path = context.command_path if context is not None else "infctl"
         message = error.format_message().replace(": Value error, ", ": ", 1)  # pydantic's label says nothing
         show(message, "Usage", f"{command_path} --help", 2, as_json=as_json)
-        return 2
-    except ClickException as error:
-        show(error.format_message(), "Usage", "", 2, as_json=as_json)
         return 2
     except InfctlError as error:
         show_error(error, as_json=as_json)

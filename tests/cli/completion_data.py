@@ -30,7 +30,7 @@ def text_of(words: dict[str, Any]) -> str:
 
 
 def _export_command(command: Any, summary: str) -> dict[str, Any]:
-    from typer._click import Context
+    from typer import Context
 
     context = Context(command, info_name=command.name, **command.context_settings)
     options: dict[str, Any] = {}

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from typer._click import Context
+from typer import Context
 
 from infctl.cli import complete, pages
 from infctl.cli.app import build
