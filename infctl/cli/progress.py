@@ -33,7 +33,7 @@ from infctl.store.intent_timer import START_WITHIN
 from infctl.store.keys import Keys
 from infctl.store.records.intents import DrainProgress, IntentStatus
 from infctl.view.humanize import clock, duration
-from infctl.view.state.drains import is_over
+from infctl.view.state.intents import is_over
 
 REPEAT_PROGRESS_S = 10.0
 DEADLINE_SLACK_S = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL

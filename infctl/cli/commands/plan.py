@@ -20,8 +20,8 @@ from infctl.view.documents.build import as_list
 from infctl.view.explain.wait_condition import exists
 from infctl.view.kinds import Kind
 from infctl.view.reports.capacity import COLUMNS, Loss
-from infctl.view.state.drains import groups_on
 from infctl.view.state.labels import labels_of, nodes_with
+from infctl.view.state.nodes import groups_on
 from infctl.view.state.snapshot import Snapshot
 
 HELP = """Check whether running streams would survive the loss of groups or nodes, and how long recovery would take.

@@ -30,7 +30,7 @@ from infctl.store.keys import Keys
 from infctl.store.records.access import CONTROL, HOST_KINDS, Identity
 from infctl.view.humanize import some_of
 from infctl.view.state import downtime
-from infctl.view.state.drains import groups_on
+from infctl.view.state.nodes import groups_on
 from infctl.view.state.snapshot import Snapshot
 
 _READ_SECONDS = 10.0  # longer than an election of etcd's leader

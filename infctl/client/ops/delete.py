@@ -17,7 +17,7 @@ from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import EventRecord, GroupSpec
 from infctl.view.state import downtime
-from infctl.view.state.drains import groups_on
+from infctl.view.state.nodes import groups_on
 
 _MAX_LISTED_GROUPS = 5
 

@@ -21,7 +21,7 @@ from infctl.store.records.cluster import Drain, EndpointRecord
 from infctl.store.stamp import ms_of, now_ms
 from infctl.view.humanize import duration
 from infctl.view.state.downtime import UNTIL_RESTARTED, forecast_downtime
-from infctl.view.state.drains import executors, groups_on
+from infctl.view.state.nodes import executors, groups_on
 from infctl.view.state.snapshot import Snapshot
 
 

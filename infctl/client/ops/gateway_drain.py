@@ -15,7 +15,8 @@ from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
-from infctl.view.state.drains import gateway_phase, gateway_requests, open_intents
+from infctl.view.state.gateways import gateway_phase, gateway_requests
+from infctl.view.state.intents import open_intents
 from infctl.view.state.snapshot import Snapshot
 
 REGISTER_POLLS = 20

@@ -16,7 +16,7 @@ from infctl.ports.store import Store
 from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.keys import Keys
 from infctl.store.records.access import CONTROL
-from infctl.view.state.drains import open_intents
+from infctl.view.state.intents import open_intents
 
 # Load balancers notice a failing /ready within about a minute (two checks 30 s apart), so later requests bypass them.
 BALANCER_SECONDS = 90.0

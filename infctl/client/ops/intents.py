@@ -28,7 +28,8 @@ from infctl.store.notifications import put_intent
 from infctl.store.records.cluster import EventRecord, Generation, GroupSpec, NodeSpec
 from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import event_id, intent_id, now_text
-from infctl.view.state.drains import executors, is_over, open_intents
+from infctl.view.state.intents import is_over, open_intents
+from infctl.view.state.nodes import executors
 
 AUDIT_TTL_SECONDS = 6 * 3600.0
 _TRIES = 4

@@ -7,8 +7,9 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.operations.disruption import count_complete_workers
 from infctl.store.gateway_workers import merge_workers
 from infctl.view.humanize import reason_and_message
-from infctl.view.state.drains import AT_REST, group_phase, list_groups_by_node, node_phase
 from infctl.view.state.gpus import class_weight, short_name
+from infctl.view.state.groups import AT_REST, group_phase
+from infctl.view.state.nodes import list_groups_by_node, node_phase
 from infctl.view.state.pool_problems import all_problems
 from infctl.view.state.replicas import sleep_phase
 from infctl.view.state.snapshot import Snapshot

@@ -5,7 +5,7 @@ from datetime import datetime
 
 from infctl.view.humanize import clock
 from infctl.view.printable import flat
-from infctl.view.state.drains import intent_rows
+from infctl.view.state.intents import intent_rows
 from infctl.view.state.snapshot import Snapshot
 
 _FINAL_STATES = ("complete", "reverted", "failed")

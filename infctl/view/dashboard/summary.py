@@ -13,7 +13,7 @@ from infctl.view.describe.render import STYLES, Line
 from infctl.view.humanize import age
 from infctl.view.printable import flat
 from infctl.view.state.contexts import ContextUse, measure_pool_contexts
-from infctl.view.state.drains import group_state
+from infctl.view.state.groups import group_state
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 from infctl.view.wrap import hang

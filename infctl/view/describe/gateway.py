@@ -4,7 +4,7 @@ from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.view.describe.context import GATEWAY_SILENT, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration
-from infctl.view.state.drains import gateway_phase
+from infctl.view.state.gateways import gateway_phase
 from infctl.view.tones import Tone
 
 # seconds after which the routing table counts as stale

@@ -5,9 +5,10 @@ from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
 from infctl.view.humanize import size
 from infctl.view.models.gpu import FindingView
-from infctl.view.state.drains import INTENT_HEADS, group_state, intent_rows
 from infctl.view.state.gpus import Gpu, action_name, class_weight, every_gpu, finding_view, short_name
+from infctl.view.state.groups import group_state
 from infctl.view.state.hosts import running_spec
+from infctl.view.state.intents import INTENT_HEADS, intent_rows
 from infctl.view.tones import Tone
 
 FINDING_HEADS = ("ID", "FINDING", "CLASS", "COUNT", "FIRST", "LAST", "EVIDENCE")

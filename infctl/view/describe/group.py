@@ -6,16 +6,9 @@ from infctl.view.describe.context import MAX_ROWS, STREAM_HEADS, PageContext, co
 from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration
-from infctl.view.state.drains import (
-    INTENT_HEADS,
-    group_created,
-    group_phase,
-    group_restarts,
-    group_state,
-    intent_rows,
-    why_held,
-)
+from infctl.view.state.groups import group_created, group_phase, group_restarts, group_state, why_held
 from infctl.view.state.hosts import HostPart, host_parts
+from infctl.view.state.intents import INTENT_HEADS, intent_rows
 from infctl.view.state.replicas import has_old_template, is_outdated, is_retiring, is_spare, runs_old_spec
 from infctl.view.tones import Tone
 

@@ -4,10 +4,12 @@ from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.gpu import FINDING_HEADS, finding_rows
 from infctl.view.describe.page import Page
 from infctl.view.humanize import size
-from infctl.view.state.drains import INTENT_HEADS, group_state, groups_on, intent_rows, node_phase
 from infctl.view.state.gpus import finding_view, gpus_of, short_name
+from infctl.view.state.groups import group_state
 from infctl.view.state.hosts import HostPart, guests, running_spec
+from infctl.view.state.intents import INTENT_HEADS, intent_rows
 from infctl.view.state.node_readiness import host_conditions
+from infctl.view.state.nodes import groups_on, node_phase
 from infctl.view.tones import Tone
 
 MEMBER_HEADS = ("GROUP", "OWNER", "NODE-RANK", "STATE", "RANKS", "PID", "SINCE", "LAUNCH")

@@ -7,7 +7,7 @@ from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration, reason_and_message, short, some_of
 from infctl.view.state.contexts import measure_pool_contexts
-from infctl.view.state.drains import group_state
+from infctl.view.state.groups import group_state
 from infctl.view.state.load import count_serving
 from infctl.view.state.pool_problems import controller_problems, pool_problems
 from infctl.view.state.replicas import awaits_controller, is_outdated, is_retiring, is_spare, sleep_phase

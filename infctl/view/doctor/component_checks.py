@@ -8,8 +8,9 @@ from infctl.store.records.gateways import KV_FEED_LOST, GatewayRecord
 from infctl.store.records.intents import Intent, IntentStatus
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import some_of
-from infctl.view.state.drains import is_over, list_groups_by_node
+from infctl.view.state.intents import is_over
 from infctl.view.state.node_readiness import host_conditions, unfit
+from infctl.view.state.nodes import list_groups_by_node
 from infctl.view.state.snapshot import Snapshot
 
 

@@ -16,19 +16,12 @@ from infctl.view.models.base import View
 from infctl.view.models.gpu import GpuStatusView
 from infctl.view.models.resources import ConditionView, FaultView, HostPartView, StandbyView
 from infctl.view.models.specs import group_spec, pool_spec
-from infctl.view.state.drains import (
-    gateway_phase,
-    group_created,
-    group_phase,
-    group_restarts,
-    is_listed,
-    list_groups_by_node,
-    node_phase,
-    why_held,
-)
+from infctl.view.state.gateways import gateway_phase
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
+from infctl.view.state.groups import group_created, group_phase, group_restarts, is_listed, why_held
 from infctl.view.state.hosts import HostPart, host_parts
 from infctl.view.state.load import count_serving, find_slowdown
+from infctl.view.state.nodes import list_groups_by_node, node_phase
 from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare, sleep_phase
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.state.verdicts import list_verdicts

@@ -8,8 +8,8 @@ from typing import Any
 from infctl.view.documents.build import Doc
 from infctl.view.humanize import age, clock, reason_and_message, short, size, some_of
 from infctl.view.kinds import Kind
-from infctl.view.state.drains import state_text
 from infctl.view.state.gpus import short_name
+from infctl.view.state.groups import state_text
 from infctl.view.state.hosts import ABSENT, UNREACHABLE
 from infctl.view.state.pool_problems import unplaced_text
 

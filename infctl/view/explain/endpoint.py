@@ -12,7 +12,7 @@ from infctl.domain.model import Role
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, GroupSpec, GroupStatus
 from infctl.view.explain.signal import Signal
 from infctl.view.humanize import duration, reason_and_message
-from infctl.view.state.drains import group_phase
+from infctl.view.state.groups import group_phase
 from infctl.view.state.replicas import is_retiring, is_spare
 from infctl.view.state.snapshot import Snapshot
 

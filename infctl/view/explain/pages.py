@@ -12,8 +12,8 @@ from infctl.view.explain.endpoint import signals
 from infctl.view.explain.explanation import Explanation, add_signals
 from infctl.view.explain.signal import Signal
 from infctl.view.humanize import reason_and_message
-from infctl.view.state.drains import groups_on, node_phase
 from infctl.view.state.gpus import gpus_of, short_name
+from infctl.view.state.nodes import groups_on, node_phase
 from infctl.view.tones import Tone
 
 

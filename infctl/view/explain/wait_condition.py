@@ -7,9 +7,11 @@ from infctl.domain.errors import UsageError
 from infctl.store.gateway_workers import group_workers
 from infctl.view.explain.endpoint import signals
 from infctl.view.kinds import Kind, nearest
-from infctl.view.state.drains import AT_REST, gateway_phase, group_phase, node_phase
+from infctl.view.state.gateways import gateway_phase
 from infctl.view.state.gpus import every_gpu
+from infctl.view.state.groups import AT_REST, group_phase
 from infctl.view.state.load import count_serving
+from infctl.view.state.nodes import node_phase
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.state.verdicts import list_verdicts
 from infctl.view.state.weights import list_models

@@ -20,9 +20,9 @@ from infctl.view.documents.columns import Column
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.contexts import measure_contexts
-from infctl.view.state.drains import list_groups_by_node
 from infctl.view.state.kv_use import list_readers
 from infctl.view.state.labels import nodes_with
+from infctl.view.state.nodes import list_groups_by_node
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.migration import migration_options
 

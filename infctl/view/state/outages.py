@@ -7,7 +7,7 @@ from infctl.domain.causes import find_hint, traits
 from infctl.store.records.cluster import FaultNotice, GroupStatus
 from infctl.store.records.gateways import GatewayRecord
 from infctl.view.humanize import reason_and_message
-from infctl.view.state.drains import group_created, group_phase, group_restarts, why_held
+from infctl.view.state.groups import group_created, group_phase, group_restarts, why_held
 from infctl.view.state.node_readiness import host_conditions
 from infctl.view.state.snapshot import Snapshot
 

@@ -12,7 +12,7 @@ from infctl.store.records.cluster import StreamRecord
 from infctl.view.documents.build import Doc
 from infctl.view.humanize import seconds_since
 from infctl.view.kinds import nearest
-from infctl.view.state.drains import groups_on
+from infctl.view.state.nodes import groups_on
 from infctl.view.state.snapshot import Snapshot
 
 _RUNNING = frozenset(phase.value for phase in Phase if phase not in TERMINAL)

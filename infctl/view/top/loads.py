@@ -16,9 +16,10 @@ from infctl.view.gpu.sample import LiveGpus, format_clock_reasons
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.contexts import measure_contexts
-from infctl.view.state.drains import group_phase, list_groups_by_node, node_phase
 from infctl.view.state.gpus import every_gpu
+from infctl.view.state.groups import group_phase
 from infctl.view.state.load import GroupTraffic, group_traffic
+from infctl.view.state.nodes import list_groups_by_node, node_phase
 from infctl.view.state.snapshot import Snapshot
 
 

@@ -15,7 +15,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import StoreError
 from infctl.store.codec import encode
 from infctl.store.records.cluster import NodeSpec
-from infctl.view.state.drains import open_intents
+from infctl.view.state.intents import open_intents
 from tests.support.clients.openai_load import LIMITS, Engines, LongStream, engines, steady_load
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, Cluster

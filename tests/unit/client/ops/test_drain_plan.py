@@ -16,7 +16,8 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import GroupSpec, GroupStatus, Host, NodeLease, NodeSpec, NodeStatus, RankPart
 from infctl.store.records.intents import DrainProgress, Hold, Intent, IntentStatus
-from infctl.view.state.drains import executors, groups_on, intent_rows, node_phase, open_intents
+from infctl.view.state.intents import intent_rows, open_intents
+from infctl.view.state.nodes import executors, groups_on, node_phase
 from infctl.view.state.snapshot import Snapshot
 from tests.support.store.memory_store import MemoryStore
 
