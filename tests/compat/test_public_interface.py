@@ -38,6 +38,8 @@ WITHDRAWN = {
     "0.2.0": [CANARY_DEFAULT, *IMAGE_DEFAULTS, *USAGE_DEFAULTS, RESPONSES_USAGE_DEFAULT],
     "0.3.0": [*IMAGE_DEFAULTS, *USAGE_DEFAULTS, RESPONSES_USAGE_DEFAULT],
 }
+# Stored fields that nothing reads. Records that have them open.
+UNREAD_FIELDS = ("StreamRecord.ends", "StreamRecord.said", "GatewayRecord.reserved_groups")
 
 SCRIPTS = {
     "infctl": "infctl.cli.entry",
@@ -76,6 +78,9 @@ def released(release):
     interface = release.fixture("interface.json")
     for section, subject, fact in WITHDRAWN.get(release.version, ()):
         interface[section][subject].remove(fact)
+    for subject in list(interface["stored_records"]):
+        if subject.partition("[")[0] in UNREAD_FIELDS:
+            del interface["stored_records"][subject]
     return interface
 
 

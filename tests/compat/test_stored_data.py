@@ -68,6 +68,8 @@ MACHINES = {
 SENTENCES = {"[].message", "[].evidence", "[].why"}  # of effects: text for people may be reworded
 # Working values of the rule that ADR 12 replaced. Recordings that have them open, and they are ignored.
 RETIRED = {("0.1.0", "health"): {".answered", ".second", ".progress.busy", ".progress.longest", ".busy"}}
+# Working values of earlier rules for crash blame, which nothing reads. Records that have them open.
+UNREAD = {cluster.StreamRecord: {".ends", ".said"}, gateways.GatewayRecord: {".reserved_groups"}}
 
 
 def to_json(value):
@@ -81,7 +83,8 @@ def infctl(home, *argv):
 def test_etcd_records(release):
     for key, written in release.fixture("etcd.json").items():
         kind = next(kind for pattern, kind in RECORDS.items() if fnmatch(key, pattern))
-        assert lost(written, to_json(decode(kind, json.dumps(written).encode()))) == [], key
+        read = to_json(decode(kind, json.dumps(written).encode()))
+        assert set(lost(written, read)) <= UNREAD.get(kind, set()), key
 
 
 def test_node_state_files(release):

@@ -539,9 +539,6 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     routing: RoutingChoice | None = None  # of its last attempt
     transfer: TransferRecord | None = None  # of its last attempt, if that ran on a pair
     preparation: PreparationRecord | None = None  # as of its start
-    # only releases up to 0.4.0 fill these: its marks for crashes, and its tokens on the last engine that crashed
-    ends: int = 0
-    said: int = 0
     finish_reason: str = ""
     matched: str | int | None = None
     error: str = ""

@@ -98,7 +98,6 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
     trials: dict[str, list[int]] = msgspec.field(default_factory=dict)  # only releases up to 0.4.0 fill it
     crash_loads: dict[str, int] = msgspec.field(default_factory=dict)  # its streams on launches that have just ended
-    reserved_groups: list[str] = msgspec.field(default_factory=list)  # only release 0.4.0 fills it
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     avoided: dict[str, str] = msgspec.field(default_factory=dict)  # ready launches that it does not choose, and why
     unregistered: list[str] = msgspec.field(default_factory=list)  # launches that answer, but have lost their lease

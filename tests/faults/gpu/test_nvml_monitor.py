@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from infctl.domain.gpu.events import DriverSilent, MonitorChanged
 from infctl_daemon.gpu.nvml import monitor as nvml_monitor
@@ -215,16 +216,17 @@ async def test_event_flood_is_coalesced(tmp_path: Path) -> None:
 
 
 async def test_failed_event_wait_blames_no_gpu(tmp_path: Path) -> None:
-    async with watching(tmp_path) as watch:
-        await watch.sample()
-        watch.stub.configure(wait=15)
-        await watch.until(lambda: watch.monitor.events_why)
-        assert watch.monitor.events_why == "GPU_IS_LOST"
-        assert all(gpu.error == 0 for gpu in (await watch.sample()).gpus)
-        watch.stub.forget("wait")
-        watch.stub.event(0, 8, 13)
-        await watch.until(lambda: watch.events)
-        assert watch.monitor.events_why == "" and watch.changes == [MonitorChanged(True)]
+    with capture_logs() as logs:
+        async with watching(tmp_path) as watch:
+            await watch.sample()
+            watch.stub.configure(wait=15)
+            await watch.until(lambda: logs)
+            assert all(gpu.error == 0 for gpu in (await watch.sample()).gpus)
+            watch.stub.forget("wait")
+            watch.stub.event(0, 8, 13)
+            await watch.until(lambda: watch.events)
+            assert watch.changes == [MonitorChanged(True)]
+    assert [entry["event"] for entry in logs] == ["GPU_IS_LOST", "NVML events are available again"]
 
 
 async def test_waits_that_end_too_early_do_not_spin(tmp_path: Path) -> None:

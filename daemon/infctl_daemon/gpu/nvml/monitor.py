@@ -61,7 +61,6 @@ class NvmlMonitor:
         self._sample_deadline = sample_deadline
         self.last: NodeSample | None = None
         self.restarts = 0
-        self.events_why = ""  # why NVML events are unavailable, or ""
         self._last_at = -math.inf
         self._up: bool | None = None
         self._child: NvmlProcess | None = None
@@ -151,7 +150,6 @@ class NvmlMonitor:
         self._child_done = asyncio.get_running_loop().create_future()
         self._requests_sent = self._requests_answered = 0
         self._exit_expected = False
-        self.events_why = ""
         try:
             self._child = NvmlProcess(
                 self._argv,
@@ -199,7 +197,6 @@ class NvmlMonitor:
             case EventLine(event):
                 self._notify(event)
             case EventsLine(_, why):
-                self.events_why = why
                 self._log_change("events", why or "NVML events are available again")
 
     def _on_sample(self, sample: NodeSample, asks: int) -> None:
