@@ -28,7 +28,28 @@ class RecordedProcess(msgspec.Struct, frozen=True):
         return ProcessId(self.pid, self.start)
 
 
-class GroupState(msgspec.Struct, frozen=True, kw_only=True):
+class EngineFacts(msgspec.Struct, kw_only=True):
+    """What a launch learns about its engine. They are stored with it, so that the next daemon need not ask again."""
+
+    token_limit: int | None = None  # None until queried, 0 if the engine reports none
+    running_limit: int = 0  # how many requests it runs at once; 0: unknown
+    kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
+    cache_tokens: int = 0  # the same with its host tier
+    kv_cache_bytes: int = 0  # on each of its GPUs
+    prefix_cache: bool = True
+    kv_identity: str = ""  # if it uses the pool's KV store
+    cuts_slices: bool = False
+    has_recurrent_state: bool = False
+    routes: list[str] = msgspec.field(default_factory=list)  # for clients
+    capabilities: list[str] = msgspec.field(default_factory=list)  # once they are proved
+    plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing
+
+    def facts(self) -> dict[str, Any]:
+        """Return these fields by name, without those of a subclass."""
+        return {name: getattr(self, name) for name in EngineFacts.__struct_fields__}
+
+
+class GroupState(EngineFacts, frozen=True, kw_only=True):  # type: ignore[misc]  # msgspec may freeze a subclass
     """One group's state. `processes[0]` is the main process; an empty list means that nothing runs.
 
     `stage` is "claimed" (processes may exist unrecorded), "started", "checked" (canary passed), or "" after the end.
@@ -57,23 +78,11 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     plan: dict[str, Any] | None = None
     node_rank: int = 0
     answer: list[int] = msgspec.field(default_factory=list)
-    kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
-    cache_tokens: int = 0  # the same with its host tier
-    prefix_cache: bool = True
-    running_limit: int = 0  # learnt from the running engine; 0: unknown
-    token_limit: int | None = None  # with `cache_salt`, learnt from the running engine; None: not yet
-    cache_salt: str = ""
+    cache_salt: str = ""  # learnt with `token_limit`
     kv_events: bool = False  # the engine was told to publish them to the daemon
-    kv_identity: str = ""
-    kv_cache_bytes: int = 0
-    cuts_slices: bool = False
-    has_recurrent_state: bool = False
     task: str = ""  # of an embedding or rerank engine
     # in place of `model`, so that an older daemon cannot adopt such an engine and send it a generation
     embedding_model: dict[str, Any] | None = None
-    routes: list[str] = msgspec.field(default_factory=list)
-    capabilities: list[str] = msgspec.field(default_factory=list)
-    plugin_problem: str = ""
     gate_port: int = 0
     standby_inputs: str = ""
     start_seconds: dict[str, float] = msgspec.field(default_factory=dict)

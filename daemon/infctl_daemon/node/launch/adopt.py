@@ -123,7 +123,9 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
         key = None
     if spec is None or pool is None or model is None or not isinstance(key, str):
         raise AdoptionFailed(Cause.DAEMON_RESTARTED, f"{path} or the launch's state record is missing")
-    launch = Launch(state.launch, spec, pool, state.generation, lease=state.lease, api_key=key, model=model)
+    launch = Launch(
+        state.launch, spec, pool, state.generation, lease=state.lease, api_key=key, model=model, **state.facts()
+    )
     launch.admin_key = str(keys.get("admin-api-key", key))
     launch.node_rank = state.node_rank
     launch.plan = _try_convert(state.plan, LaunchPlan)
@@ -133,27 +135,15 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     launch.bootstrap_port = state.bootstrap_port
     launch.started = state.started
     launch.key_path = path
-    launch.running_limit = state.running_limit
-    launch.kv_tokens = state.kv_tokens
-    launch.cache_tokens = state.cache_tokens
-    launch.prefix_cache = state.prefix_cache
     launch.kv_feed = KvFeed(launch.name, count_caches(spec)) if state.kv_events else None
     launch.gate_port = state.gate_port
     launch.standby_inputs = state.standby_inputs
     launch.start_seconds = state.start_seconds
-    launch.kv_identity = state.kv_identity
-    launch.kv_cache_bytes = state.kv_cache_bytes
-    launch.cuts_slices = state.cuts_slices
-    launch.has_recurrent_state = state.has_recurrent_state
     launch.has_older_host = launch.plan is not None and not launch.plan.kv_slices
-    launch.routes = state.routes
-    launch.capabilities = state.capabilities
-    launch.plugin_problem = state.plugin_problem
     launch.checked = state.stage == "checked"
     canary = attach_engine(context, launch, model)
     canary.engine.task = state.task
     canary.resume(tuple(state.answer), context.store, context.keys)
-    launch.token_limit = state.token_limit
     canary.engine.cache_salt = state.cache_salt
     return launch
 

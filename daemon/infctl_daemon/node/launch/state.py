@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import secrets
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -20,6 +20,7 @@ from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.proc import spawn
 from infctl_daemon.proc.container import UNKNOWN, Container, ExitStatus
+from infctl_daemon.proc.state_file import EngineFacts
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 
 
@@ -37,8 +38,7 @@ class ExitInfo:
     container: str = ""
 
 
-@dataclass(slots=True)
-class Launch:
+class Launch(EngineFacts):
     """The state of one launch, filled in as it starts."""
 
     name: str
@@ -48,8 +48,8 @@ class Launch:
     node_rank: int = 0  # this host's index in the placement
     plan: LaunchPlan | None = None  # for a multi-host launch; written by the owner
     lease: int = 0  # the node's lease when the generation was claimed
-    api_key: str = field(default_factory=_new_key)
-    admin_key: str = field(default_factory=_new_key)
+    api_key: str = msgspec.field(default_factory=_new_key)
+    admin_key: str = msgspec.field(default_factory=_new_key)
     commit: str = ""  # where modelPath is a Hugging Face id: the pool's commit,
     snapshot: str = ""  # and the local folder that holds it
     tokenizer_snapshot: str = ""  # the local folder, if --tokenizer-path is a Hugging Face id
@@ -64,35 +64,23 @@ class Launch:
     engine: EngineClient | None = None
     canary: Canary | None = None
     kv_feed: KvFeed | None = None  # if the engine publishes KV events to this daemon
-    kv_identity: str = ""  # if it uses the pool's KV store,
-    kv_bytes: int | None = None  # and that store's size at the last sweep; None: it cannot be used
+    kv_bytes: int | None = None  # the size of the pool's KV store at the last sweep; None: it cannot be used
     is_kv_usable: bool = True  # until a sweep fails
     kv_use: str = ""  # a `KvUse`
     kv_store_limit: int = 0  # in bytes, at the last sweep; 0: unknown
     kv_store_tokens: int = 0  # how many fit into that
-    kv_cache_bytes: int = 0  # on each of its GPUs
     has_older_host: bool = False  # whose ranks would not follow `LaunchPlan.kv_slices`
-    cuts_slices: bool = False
-    has_recurrent_state: bool = False
-    capabilities: list[str] = field(default_factory=list)  # once they are proved
-    routes: list[str] = field(default_factory=list)  # the engine's, for clients
-    plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing
     container: Container | None = None
     tree: ProcessTree | None = None
     key_path: Path | None = None
     started: float = 0.0  # epoch seconds
-    start_seconds: dict[str, float] = field(default_factory=dict)  # of each finished stage of the start
-    stage_began: float = field(default_factory=time.monotonic)
-    engine_stages: dict[str, float] = field(default_factory=dict)  # the seconds that SGLang itself reports
-    reported_features: dict[str, FeatureUse] = field(default_factory=dict)
+    start_seconds: dict[str, float] = msgspec.field(default_factory=dict)  # of each finished stage of the start
+    stage_began: float = msgspec.field(default_factory=time.monotonic)
+    engine_stages: dict[str, float] = msgspec.field(default_factory=dict)  # the seconds that SGLang itself reports
+    reported_features: dict[str, FeatureUse] = msgspec.field(default_factory=dict)
     checked: bool = False  # its canary has passed
     parsers: Parsers | None = None  # once they are known
     version: str = ""  # the engine's, once reported
-    token_limit: int | None = None  # the engine's; None until queried, 0 if it reports none
-    kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
-    cache_tokens: int = 0  # the same with its host tier
-    prefix_cache: bool = True
-    running_limit: int = 0  # how many requests the engine runs at once; 0: unknown
     conversation_seconds: float = 0.0  # set by a drain, for its endpoint
     content_tried: bool = False  # we have tried to find the content revision of an adopted launch
     rank_stopped: bool = False  # by a signal; the health watch sets it
@@ -102,10 +90,10 @@ class Launch:
     precedence: Precedence = Precedence.UNKNOWN  # of that exit
     xid: int | None = None  # the first that has named one of its processes
     exception: str = ""  # that ended its start
-    starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start succeeds or fails
-    has_settings: asyncio.Event = field(default_factory=asyncio.Event)  # set when the engine has reported them
-    hurry: asyncio.Event = field(default_factory=asyncio.Event)
-    recording: asyncio.Lock = field(default_factory=asyncio.Lock)
+    starting: asyncio.Event = msgspec.field(default_factory=asyncio.Event)  # set when the start succeeds or fails
+    has_settings: asyncio.Event = msgspec.field(default_factory=asyncio.Event)  # set when the engine has reported them
+    hurry: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+    recording: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
     exit_info: ExitInfo | None = None  # set once it has ended
 
     def finish_stage(self, stage: str, parts: dict[str, float] | None = None) -> None:
