@@ -15,8 +15,10 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from infctl.config.replace_file import list_temporaries
 from infctl.domain.errors import InfctlError, NotFound
 from infctl_daemon.gpu.bundle_files import FIRST, Incident, files_of
+from infctl_daemon.proc.state_file import write_durably
 
 MAX_BYTES = 10 << 20
 MAX_BUNDLES = 50
@@ -24,7 +26,6 @@ MAX_TOTAL = 256 << 20
 _MAX_METADATA_BYTES = 1 << 20
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,126}")
 _SUFFIX = ".tar.gz"
-_TEMP_SUFFIX = ".new"
 
 
 class BundleTooBig(InfctlError):
@@ -43,20 +44,7 @@ def save(state_dir: Path, incident: Incident) -> Path:
     data = _pack(files_of(incident), incident.finding.last_at)
     if len(data) > MAX_BYTES:
         raise BundleTooBig(f"the bundle of {incident.finding.id} has {len(data)} bytes; the limit is {MAX_BYTES}")
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.{os.getpid()}{_TEMP_SUFFIX}")
-    try:
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        with open(fd, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(fd)
-        os.replace(temporary, path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        raise
-    _fsync(path.parent)
+    write_durably(path, data)
     _prune(path.parent, keep=path)
     return path
 
@@ -150,15 +138,7 @@ def _prune(directory: Path, keep: Path) -> None:
         if path != keep and (index >= MAX_BUNDLES or total > MAX_TOTAL):
             with contextlib.suppress(OSError):
                 path.unlink()
-    for leftover in directory.glob(f"*{_TEMP_SUFFIX}"):
-        if not leftover.name.endswith(f".{os.getpid()}{_TEMP_SUFFIX}"):
+    for leftover in list_temporaries(directory):
+        if f"{_SUFFIX}.{os.getpid()}." not in leftover.name:
             with contextlib.suppress(OSError):
                 leftover.unlink()
-
-
-def _fsync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -19,6 +19,7 @@ from infctl.config.daemons.gateway import GatewayConfig
 from infctl.config.daemons.load import load_config
 from infctl.config.daemons.node import NodeConfig
 from infctl.config.node_defaults import NodeDefaults
+from infctl.config.replace_file import open_replacement
 from infctl.domain.errors import ConfigError, Conflict, InfctlError, PermissionDenied
 from infctl.domain.ids import check_name
 from infctl_daemon.proc.systemd_unit import too_old
@@ -168,10 +169,9 @@ def write(file: InstallFile, root: Path, *, force: bool) -> str:
                 hint="move the changes to a drop-in (systemctl edit), or overwrite them with --force",
             )
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_name(f".{path.name}.new")
-        temporary.write_text(file.text)
-        temporary.chmod(0o644)
-        temporary.replace(path)
+        with open_replacement(path) as output:
+            os.fchmod(output.fileno(), 0o644)  # whatever the umask
+            output.write(file.text.encode())
     except OSError as error:
         raise PermissionDenied(f"{path}: {error.strerror or error}") from None
     return "wrote    " if old_text is None else "replaced "

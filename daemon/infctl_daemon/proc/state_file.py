@@ -4,7 +4,6 @@ Each group has one file, replaced atomically. Its generation never decreases. Re
 the boot that started them.
 """
 
-import os
 import threading
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import msgspec
 
 from infctl.config.host_address import LOOPBACK
+from infctl.config.replace_file import list_temporaries, open_replacement
 from infctl.domain.ids import check_name
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.procfs import ProcessId
@@ -120,33 +120,16 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     history_at_ms: float = 0.0  # when etcd had that version
 
 
-def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Replace `path` atomically and durably. Several threads or processes may do so at once."""
+def write_durably(path: Path, data: bytes) -> None:
+    """Replace `path` with a private file, in a private folder if there is none yet. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    temporary = path.with_name(f".{path.name}.{threading.get_native_id()}.tmp")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
-    try:
-        os.fchmod(fd, mode)
-        view = memoryview(data)
-        while view:
-            view = view[os.write(fd, view) :]
-        os.fsync(fd)
-    except OSError:
-        temporary.unlink(missing_ok=True)
-        raise
-    finally:
-        os.close(fd)
-    os.replace(temporary, path)
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    with open_replacement(path, mode=0o600) as file:
+        file.write(data)
 
 
 def remove_with_temporaries(path: Path) -> None:
     """Remove a file of `write_durably`, and the unfinished copies that killed writers left."""
-    for file in (*path.parent.glob(f".{path.name}.[0-9]*.tmp"), path):
+    for file in (*list_temporaries(path.parent, path.name), path):
         file.unlink(missing_ok=True)
 
 

@@ -10,8 +10,8 @@ from infctl.cli import io
 from infctl.cli.options import ClusterFlags
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
-from infctl.client.diagnose.incidents import write_atomically
 from infctl.client.diagnose.support_bundle import collect, write
+from infctl.config.replace_file import open_replacement
 from infctl.domain.errors import InfctlError
 from infctl.view.humanize import size
 
@@ -55,7 +55,7 @@ async def _bundle(file: str, cluster_flags: ClusterFlags) -> None:
     folder = f"infctl-{cluster_target.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     path = Path(file or f"{folder}.tar.gz")
     try:
-        async with write_atomically(path) as archive:
+        with open_replacement(path, mode=0o600, durable=False) as archive:
             write(files, folder, archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None

@@ -17,9 +17,10 @@ from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.fault_bundle import collect_fault
-from infctl.client.diagnose.incidents import IncidentResults, fetch, fetch_all, find_incident, write_atomically
+from infctl.client.diagnose.incidents import IncidentResults, fetch, fetch_all, find_incident
 from infctl.client.diagnose.support_bundle import write
 from infctl.client.state.read import read_prefixes
+from infctl.config.replace_file import open_replacement
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, PartialFailure, UsageError
 from infctl.store.records.cluster import NodeLease
 from infctl.view.gpu.incidents import as_documents, describe
@@ -149,7 +150,7 @@ async def _export(incident: str, file: str, node: str, cluster_flags: ClusterFla
         return
     path = Path(file or f"{info.id}.tar.gz")
     try:
-        async with write_atomically(path) as archive:
+        with open_replacement(path, mode=0o600, durable=False) as archive:
             written = await fetch(lease, cluster_target, info.id, archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
@@ -167,7 +168,7 @@ async def _export_fault(name: str, file: str, cluster_target: ClusterTarget) -> 
         return
     path = Path(file or f"fault-{name}.tar.gz")
     try:
-        async with write_atomically(path) as archive:
+        with open_replacement(path, mode=0o600, durable=False) as archive:
             write(files, f"fault-{name}", archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None

@@ -11,10 +11,10 @@ from infctl.cli.options import ClusterFlags
 from infctl.cli.progress import parse_target
 from infctl.cli.runner import run_async
 from infctl.client.connect import open_cluster
-from infctl.client.diagnose.incidents import write_atomically
 from infctl.client.diagnose.replay import build_export, read_export, text_of
 from infctl.client.diagnose.replay import replay as run
 from infctl.client.query.streams import fetch_details
+from infctl.config.replace_file import open_replacement
 from infctl.config.security.read_api import read_token
 from infctl.domain.errors import InfctlError, UsageError
 
@@ -58,7 +58,7 @@ async def _export(stream: str, file: str, cluster_flags: ClusterFlags) -> None:
     stream_export = build_export(details.record, details.info)
     path = Path(file or f"{details.record.stream}.json")
     try:
-        async with write_atomically(path) as output:
+        with open_replacement(path, mode=0o600, durable=False) as output:
             output.write(text_of(stream_export).encode())
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None

@@ -4,11 +4,8 @@ Invariant: a daemon that fails is reported and does not affect the results from 
 """
 
 import asyncio
-import os
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
@@ -82,17 +79,3 @@ async def fetch(lease: NodeLease, cluster_target: ClusterTarget, incident: str, 
                 raise NodeUnreachable(f"the bundle of {incident} is larger than {MAX_BYTES >> 20} MiB")
             output.write(piece)
     return size
-
-
-@asynccontextmanager
-async def write_atomically(path: Path) -> AsyncIterator[BinaryIO]:
-    """Yield a private temporary file that atomically replaces `path` on success. Raises OSError."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
-    try:
-        with open(fd, "wb") as file:
-            yield file
-        os.replace(temporary, path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise

@@ -12,6 +12,7 @@ from typing import Any
 from infctl.client.local.interpreter import candidates, executables, has_sglang, sglang_python
 from infctl.config.context import cache_home
 from infctl.config.documents.policy import POLICY_NAME
+from infctl.config.replace_file import open_replacement
 from infctl.domain.engine import cores
 from infctl.domain.errors import ConfigError
 
@@ -232,9 +233,8 @@ def read_facts(layout: Layout) -> dict[str, Any]:
 
 
 def write_json(path: Path, content: dict[str, Any]) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.write_text(json.dumps(content, indent=1), encoding="utf-8")
-    os.replace(temporary, path)
+    with open_replacement(path, durable=False) as file:
+        file.write(json.dumps(content, indent=1).encode())
 
 
 def read_json(path: Path) -> dict[str, Any]:

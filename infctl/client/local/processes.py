@@ -16,6 +16,7 @@ from pathlib import Path
 from infctl.adapters.etcd_server import start_ticks
 from infctl.adapters.listening import PASSED_SOCKETS
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
+from infctl.config.replace_file import open_replacement
 
 _POLL_S = 0.05
 
@@ -113,9 +114,8 @@ class ProcessRegistry:
             del self._children[pid]
 
     def _write(self, records: Iterable[ProcessRecord]) -> None:
-        temporary = self._path.with_name(f".{self._path.name}.{os.getpid()}")
-        temporary.write_text(json.dumps([asdict(r) for r in records], indent=1), encoding="utf-8")
-        os.replace(temporary, self._path)
+        with open_replacement(self._path, durable=False) as file:
+            file.write(json.dumps([asdict(record) for record in records], indent=1).encode())
 
 
 def send(record: ProcessRecord, number: signal.Signals) -> bool:

@@ -156,7 +156,7 @@ def test_a_write_that_fails_leaves_the_bundle_that_was_there(tmp_path: Path, mon
 
 
 def test_stale_temporary_file_is_removed(tmp_path: Path) -> None:
-    leftover = tmp_path / "incidents" / "f1.tar.gz.1.new"
+    leftover = tmp_path / "incidents" / ".f1.tar.gz.0.0.tmp"
     leftover.parent.mkdir()
     leftover.write_bytes(b"half")
     save(tmp_path, make_incident(tmp_path))

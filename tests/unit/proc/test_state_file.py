@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.errors import UsageError
-from infctl_daemon.proc import procfs, state_file
+from infctl_daemon.proc import procfs
 from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile, write_durably
 
@@ -49,7 +49,7 @@ def test_a_crash_before_the_rename_leaves_the_old_content(tmp_path: Path, monkey
     def crash(*_: object) -> None:
         raise OSError("power")
 
-    monkeypatch.setattr(state_file.os, "replace", crash)
+    monkeypatch.setattr(os, "replace", crash)
     with pytest.raises(OSError, match="power"):
         write_durably(path, b"new")
     assert path.read_bytes() == b"old"

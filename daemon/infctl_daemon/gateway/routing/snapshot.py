@@ -14,6 +14,7 @@ from typing import Protocol
 import msgspec
 import structlog
 
+from infctl.config.replace_file import list_temporaries
 from infctl.domain.routing.spares import Spares
 from infctl.store import stamp
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
@@ -68,7 +69,7 @@ class SnapshotFile:
 
     def clean(self) -> None:
         """Remove temporary files left by an interrupted write."""
-        for leftover in self.path.parent.glob(f".{self.path.name}.*.tmp"):
+        for leftover in list_temporaries(self.path.parent, self.path.name):
             with contextlib.suppress(OSError):
                 leftover.unlink()
 
