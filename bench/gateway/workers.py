@@ -7,6 +7,8 @@ Streams (default 700) get 20 tokens/s, one in each frame. `--seconds` is the len
 steady    Ten minutes of answers of about 600 tokens, each followed by the next: memory, and false stalls.
 share     One process, then two workers, in turns: CPU per token, supervisor included, and each worker's share.
 overload  Requests that need more CPU than there is, beside the streams: refusals, and engines that got the blame.
+
+The targets are flat memory, and at most 1.1 times the CPU per token with two workers.
 """
 
 import argparse

@@ -5,7 +5,7 @@ has a replica and a Sentinel. Every step's positions and checksums are verified,
 are compared with an undisturbed run; `wrong_steps` counts those that fail either check. `typed_errors` are errors that
 clients were told of, after which they repeated the step. `stored_bytes` is the peak growth of the primary's memory
 without its connections' buffers, and `distinct_bytes` counts 4 bytes for each token of a session. `--sessions N`
-runs fewer or more.
+runs fewer or more. The target is that Valkey stores at most twice the distinct bytes.
 """
 
 import asyncio

@@ -25,8 +25,8 @@ from typing import Any
 from infctl_engine import kv_blocks as blocks
 
 ABANDONED_SECONDS = 30.0  # seconds after which an unfinished write is an orphan, whatever became of its launch
-EVICT_ABOVE = 0.9  # shares of the size limit
-EVICT_TO = 0.8
+EVICT_ABOVE = 0.9  # of the size limit; the rest is for what engines write until the next sweep
+EVICT_TO = 0.8  # well below that, so that not every sweep has to evict
 _FAN_OUT = re.compile(r"[0-9a-f]{2}")
 
 

@@ -31,7 +31,8 @@ T = TypeVar("T")
 
 COUNTS = "infctl-kv-counts"  # in the launch's temporary directory: one file per rank, for the daemon
 PUBLISHED = "infctl-kv-published"  # likewise
-PAUSE = 30.0  # seconds without the store after it was too slow
+# Seconds without the store after it was too slow; each new try may delay a request, but the cause often passes.
+PAUSE = 30.0
 _PROTECT_SECONDS = 60.0  # outlasts a crash until the replay
 _THREADS = 4
 _WRITE_TIMEOUTS = 10  # no request waits for a write

@@ -9,7 +9,7 @@ from typing import Any
 
 from infctl_engine.replay import Hooks, Original
 
-MAX_REQUESTS = 256  # requests
+MAX_REQUESTS = 256  # gateways ask within seconds, so only the latest requests matter
 
 
 class PublishTimes:

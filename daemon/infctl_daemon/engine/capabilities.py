@@ -21,7 +21,7 @@ from infctl_daemon.engine.warmup import PROMPT
 from infctl_engine.protocol import streamed_deltas
 from infctl_engine.replay import PROBE_PREFIX
 
-DEADLINE = 60.0
+DEADLINE = 60.0  # the checks take seconds, unless the engine compiles, for which the hang deadline applies
 _MARKED = "a~"  # its last token is "~", whatever the tokenizer
 _REPEATS = 64
 _ROUTE_PROMPT = list(range(30, 38))  # not the warm-up's, which may have ended the previous launch

@@ -17,7 +17,7 @@ import msgspec
 from infctl.adapters.hub_cache import find_config, list_dense_layers
 from infctl.domain.engine.hub import weight_files
 
-WHOLE_UP_TO = 2**30  # bytes of weights that are hashed whole
+WHOLE_UP_TO = 2**30  # bytes of weights that are hashed whole; more would add seconds to every launch
 SAMPLE_BYTES = 4096  # bytes of one sample
 TENSOR_STRIDE = 16 * 2**20  # between samples inside one tensor
 BLIND_STRIDE = 4 * 2**20  # between samples in a file whose tensors we cannot locate

@@ -37,7 +37,7 @@ from infctl_daemon.gpu.doctor_sample import CHILD, NoSample, take_sample
 
 DEADLINE = 30.0
 CANARY_DEADLINE = 120.0
-REPORTED_LINES = 500
+REPORTED_LINES = 500  # enough for several faults with their follow-ups, and few enough to read before sharing
 STATE_DIR = Path("/var/lib/infctl/node")
 
 OnProgress = Callable[[str], None]

@@ -144,6 +144,7 @@ class NodeContext:
 
     def should_suspend_kills(self) -> bool:
         """Check whether at least half of four or more groups look bad, which points to the probe or the host (R6)."""
+        # Among fewer groups, one or two real faults would be half.
         return len(self.stalled) >= 4 and 2 * sum(self.stalled.values()) >= len(self.stalled)
 
     async def read_pool(self, name: str) -> PoolSpec:

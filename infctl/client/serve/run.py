@@ -45,7 +45,7 @@ _DRAIN_DEADLINE = 900.0
 _DRAIN_REASON = "SIGTERM"
 _POLL = 0.5
 _OPS_PER_TXN = 100  # etcd allows 128
-_RESTARTS = 5
+_RESTARTS = 5  # within the window; more crashes in so short a time have a cause that no restart removes
 _RESTART_WINDOW = 60.0
 
 

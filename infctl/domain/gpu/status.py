@@ -10,7 +10,7 @@ from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.findings.state import Findings
 from infctl.domain.gpu.types import FaultClass, GpuState
 
-MAX_MISSED_SAMPLES = 3.0  # samples that may be missed
+MAX_MISSED_SAMPLES = 3.0  # a busy driver may answer one or two polls late
 _ORDER = {state: weight for weight, state in enumerate(GpuState)}
 _STATES = {
     FaultClass.IGNORE: GpuState.OK,

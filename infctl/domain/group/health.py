@@ -43,6 +43,7 @@ class HealthPolicy:
     `hang`: seconds of stall after which the launch ends. `stopped`: the same for a rank that a signal has stopped.
     """
 
+    # The more a check costs the engine, the rarer it is. One miss may be chance, and a short timeout misses most often.
     process: LayerPolicy = LayerPolicy(interval=1.0, timeout=0.5, jitter=0.0, failures=3)
     model: LayerPolicy = LayerPolicy(interval=10.0, timeout=1.0, failures=2)
     canary: LayerPolicy = LayerPolicy(interval=15.0, timeout=4.0, failures=2)

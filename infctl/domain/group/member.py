@@ -19,8 +19,8 @@ from infctl.domain.group.member_events import MemberEffect, MemberEvent
 from infctl.domain.group.restart import describe_load_timeout
 
 STORE_RETRY = 0.5
-PROBE_INTERVAL_SECONDS = 1.0
-MAX_FAILED_PROBES = 3  # failed probes in a row that confirm a lost owner
+PROBE_INTERVAL_SECONDS = 1.0  # as often as the owner's own daemon checks its engine by default
+MAX_FAILED_PROBES = 3  # in a row confirm a lost owner; a busy engine may miss one or two
 MAX_CLOSED_LAUNCHES = 8  # finished launches
 
 

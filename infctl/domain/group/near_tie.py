@@ -5,7 +5,9 @@ Rounding can only swap tokens that are almost equally likely. So both tokens mus
 
 from collections.abc import Mapping
 
-TOLERANCE = 1.5  # in log probability; docs/performance.md has the measurements
+# In log probability: twice the largest margin that rounding overturned in SmolLM2-135M, over 40 prompts of 8 tokens.
+# That was 0.25 between bfloat16 and float32, and 0.75 with FP8 weights. A matrix of noise exceeded 1.5 in 34 prompts.
+TOLERANCE = 1.5
 TOP_TOKENS = 20
 # A token within the tolerance is missed in this many draws of another with a chance of (1 + e**-1.5) ** -64, 3e-6.
 # One with a margin of 4.5 passes half of the time.

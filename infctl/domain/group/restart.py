@@ -35,10 +35,10 @@ class RestartPolicy:
     load_deadline: float = 900.0
     canary_deadline: float = 60.0
     kill_deadline: float = 30.0
-    change_attempts: int = 2
+    change_attempts: int = 2  # few, because such a cause seldom passes until someone changes something
     own_attempts: int = 5
     jitter: float = 0.2
-    good_life: float = 300.0
+    good_life: float = 300.0  # a launch that has served this long is in no crash loop
     count_in_a_row: bool = False
     retry_failed: bool = False
     max_retry: float = MAX_RETRY

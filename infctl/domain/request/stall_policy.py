@@ -67,6 +67,7 @@ class Affected:
 def may_be_cause(stall: Stall, request: Affected) -> bool:
     """Check that the daemon has found no other cause, and that the request was there when the stall began."""
     sent_after = stall.seconds - request.age
+    # The start of a stall is known only roughly, so a request that is likelier to cause one gets a wider margin.
     return not stall.unfit and sent_after <= stall.limit * (0.25 if request.is_ordinary(stall) else 1.0)
 
 

@@ -31,7 +31,7 @@ from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.server_tls import ServerTls
 
-PUBLISH_SECONDS = 2.0
+PUBLISH_SECONDS = 2.0  # each report is a write to etcd that every gateway reads; load changes little meanwhile
 MIN_PUBLISH_SECONDS = 0.1  # the shortest interval
 
 

@@ -40,7 +40,7 @@ MAX_CHECKS_PER_WORKER = 4  # checks at once
 FIRST_TIMEOUT = 10.0  # it doubles with each failure, because a canary queues like any request
 MAX_TIMEOUT = 160.0
 FIRST_RETRY_SECONDS = 1.0  # a pair that has failed once by accident is soon used
-MAX_RETRY_SECONDS = 30.0
+MAX_RETRY_SECONDS = 30.0  # bounds how long a repaired pair stays unused
 POSTPONE_SECONDS = 1.0  # a canary that we cannot send costs the workers little, so it needs no back-off
 
 Pair = tuple[str, str]  # the prefill launch and the decode launch

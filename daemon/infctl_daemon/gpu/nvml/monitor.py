@@ -46,8 +46,8 @@ class NvmlMonitor:
         *,
         library: str = "",
         interval: float = 5.0,
-        init_deadline: float = 30.0,
-        sample_deadline: float = 10.0,
+        init_deadline: float = 30.0,  # without persistence mode, NVML first initialises every GPU
+        sample_deadline: float = 10.0,  # two default polls; a driver that needs longer is probably hung
         python: str = sys.executable,
         env: Mapping[str, str] | None = None,
     ) -> None:

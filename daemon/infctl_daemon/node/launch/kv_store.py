@@ -29,7 +29,7 @@ from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
 from infctl_engine.kv_tier import COUNTS, PUBLISHED, Settings
 
-SWEEP_INTERVAL = 10.0
+SWEEP_INTERVAL = 10.0  # each sweep lists every block, but writers can exceed the size limit until the next
 SWEEP_DEADLINE = 300.0
 CREATE_DEADLINE = 60.0
 COUNT_INTERVAL = 1.0

@@ -25,7 +25,7 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
 BURST_SECONDS = 180.0
-DAY = 86400.0
+DAY = 86400.0  # two faults of one GPU within this time point at the GPU; further apart, at software
 SHARED_FAULT_SECONDS = 5.0  # seconds in which other GPUs may show the same fault
 UNKNOWN_PID_SECONDS = 30.0  # seconds in which a process may still turn out to be ours
 SAME_FAULT_SECONDS = 10.0  # seconds in which a line without a pid, or an Xid 45, belongs to the same fault

@@ -30,7 +30,7 @@ LOST = 15
 RESET_REQUIRED = 16
 MISMATCH = 18
 
-CONFIRMING_SAMPLES = 2
+CONFIRMING_SAMPLES = 2  # one may have been taken while the driver's state was changing
 _ACTION = "recovery-action"
 _INIT_FAILED = "init-failed"
 _RESET = "reset"  # not a finding: counts consecutive samples that show a reset

@@ -17,7 +17,7 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl.domain.ids import base32
 
-MAX_OPEN = 512
+MAX_OPEN = 512  # bounds memory and the node's status in a storm of faults; one broken GPU opens far fewer
 MAX_CLOSED = 256
 MAX_COUNTERS = 4096
 MAX_PIDS = 32

@@ -17,12 +17,12 @@ from infctl.domain.operations.planner.spec import Autoscale, RoleSpec, Sleep
 from infctl.domain.operations.planner.timers import Timers
 from infctl.domain.routing.moves.headroom import GroupUsage, headroom
 
-CALM_SHARE = 0.8  # after scaling down, the load must stay below this share of each limit
-WINDOW = 4  # in units of `up_after`
-REFUSED_SHARE = 0.01
+CALM_SHARE = 0.8  # of each limit, after scaling down; the gap keeps the count from going straight back up
+WINDOW = 4  # in units of `up_after`: load is averaged for long enough that one burst adds no group
+REFUSED_SHARE = 0.01  # of the served requests; fewer refusals may come from a burst that no new group would catch
 MAX_PREFILL_SHARE = 0.5  # of a group's time after scaling down; queues grow quickly above it
 BACKOFF = 4  # a scale-down that had to be taken back waits this many times as long the next time
-MAX_BACKOFF = 16
+MAX_BACKOFF = 16  # after two scale-downs that were taken back; the pool must still shrink once its load has gone
 TAKEN_BACK_WITHIN = 12  # times the wait before a scale-down
 MAX_STEPS_AHEAD = 12
 

@@ -9,13 +9,13 @@ from infctl.domain.operations.planner.cluster import Group, Load
 from infctl.domain.operations.planner.timers import Timers
 from infctl.domain.routing.trial import MIN_SAMPLES, PROBE_TOKENS
 
-ENOUGH_REQUESTS = 20
+ENOUGH_REQUESTS = 20  # for a median that a few long prompts do not move
 OF_FAIR_SHARE = 1 / 3  # of light traffic; chance and load balancing keep new groups from getting all of it
-SIMILAR_LOAD = 0.8
+SIMILAR_LOAD = 0.8  # of the old groups' load; with much less, a slower template would look as fast
 SMALL_BATCH = 4  # streams, which decode about as fast as one
-LOAD_TIMEOUT = 600.0  # seconds to wait for a similar load, or for a rare request
+LOAD_TIMEOUT = 600.0  # for a similar load, or for a rare request; neither may ever come, and the rollout must go on
 BASELINE_TIMEOUT = 30.0
-SAMPLE_TIMEOUT = 60.0
+SAMPLE_TIMEOUT = 60.0  # one window of the gateways' reports, so a longer wait would bring no more samples
 
 
 class Sample:

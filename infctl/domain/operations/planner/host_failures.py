@@ -20,9 +20,9 @@ from infctl.domain.operations.planner.timers import Timers
 
 HOSTS_TO_START_ON = 3  # placement prefers empty hosts, and bad ones are empty
 HOSTS_TO_SERVE_ON = 2  # fewer, because clients notice each try
-FIRST_BACKOFF = 300.0
-MAX_BACKOFF = 3600.0
-FORGET_AFTER = 4 * 3600.0
+FIRST_BACKOFF = 300.0  # a passing fault, such as a late mount, is usually over by then
+MAX_BACKOFF = 3600.0  # a repaired host is used again within the hour
+FORGET_AFTER = 4 * 3600.0  # long enough for a broken template to run out of hosts and be reverted
 SHARED_OUTAGE_WAIT = 600.0  # by then the daemons have tried many times where the groups are
 SUSPECT_WAIT = 90.0  # for the verdict on a request, or else another try where the group is
 MAX_REMEMBERED = 100

@@ -15,17 +15,17 @@ from infctl.domain.operations.planner.timers import Timers
 from infctl.domain.request.poison import PoisonCounts
 from infctl.domain.routing.trial import MIN_FAILURES, MIN_SAMPLES, is_failing
 
-MIN_RESTARTS = 3
-WORSE_RATIO = 2.0
-FAILURE_MARGIN = 0.05
-TTFT_MARGIN_MS = 500.0
-ITL_MARGIN_MS = 2.0
-BUSIER_RATIO = 1.5
+MIN_RESTARTS = 3  # two may be chance, or one poison request
+WORSE_RATIO = 2.0  # far above the difference between healthy groups, because a wrong revert costs a second rollout
+FAILURE_MARGIN = 0.05  # on top of the ratio, since twice a rate near zero is still near zero
+TTFT_MARGIN_MS = 500.0  # likewise; a client hardly notices less
+ITL_MARGIN_MS = 2.0  # likewise; very short steps differ by this much through scheduling alone
+BUSIER_RATIO = 1.5  # with this much more work than the old groups, load explains a higher latency
 LARGE_BATCH = 16  # streams; a smaller batch does not double the time of a step
 WINDOW_SECONDS = 60.0
-FAILING_FOR = 10.0
-SLOW_FOR = 90.0
-UNPAIRED_FOR = 60.0
+FAILING_FOR = 10.0  # spans several of the gateways' reports; clients get errors meanwhile, so it is short
+SLOW_FOR = 90.0  # longer than the window, so that one bad moment cannot last that long
+UNPAIRED_FOR = 60.0  # long enough for several of the gateways' pair canaries
 BLOCKED_FOR = 300.0  # longer than the GPU checks before a launch
 
 

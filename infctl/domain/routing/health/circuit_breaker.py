@@ -67,4 +67,4 @@ class CircuitBreaker:
 
 def too_many(bad: int, groups: int) -> bool:
     """Check whether at least half of four or more groups fail, which points to the probe or the network (R6)."""
-    return groups >= 4 and bad * 2 >= groups
+    return groups >= 4 and bad * 2 >= groups  # among fewer, one or two real faults would be half

@@ -12,8 +12,8 @@ from infctl.domain.routing.health.circuit_breaker import too_many
 
 # Enough for the resets of one network fault to arrive. Each report of a real crash is delayed by as much.
 SIMULTANEOUS_SECONDS = 0.25
-HOLD_SECONDS = 5.0
-COOLDOWN_SECONDS = 60.0
+HOLD_SECONDS = 5.0  # outlasts a reconnect; workers that are really dead get requests for no longer than this
+COOLDOWN_SECONDS = 60.0  # far above the hold, so that groups which stay unreachable are avoided most of the time
 
 
 @dataclass(frozen=True, slots=True)

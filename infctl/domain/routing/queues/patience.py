@@ -13,7 +13,7 @@ MIN_WAIT_SHARE = 0.1  # of a request's time; if it has waited less, a shorter qu
 TOLERANCE = 1.1  # times that differ by less may be the same timeout
 # Refusals prevent hang-ups, so the evidence must outlast them. Learning it again wastes the engines for some seconds.
 MEMORY_TIMEOUTS = 10
-MIN_MEMORY_SECONDS = 60.0
+MIN_MEMORY_SECONDS = 60.0  # so that a very short timeout is not learned again every few seconds
 
 
 class HangUp(NamedTuple):

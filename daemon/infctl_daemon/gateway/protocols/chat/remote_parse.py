@@ -21,7 +21,8 @@ from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRes
 from infctl_engine.tool_values import restore_calls
 
 PARSER_RAISED = 500  # the status of a worker's answer; any other worker would give the same
-PARSE_TIMEOUT = 5.0  # seconds for each of at most two calls
+# For each of at most two calls; a parse takes milliseconds, and the client's stream pauses meanwhile.
+PARSE_TIMEOUT = 5.0
 # SGLang 0.5.23 parses tool calls on its HTTP event loop, with regular expressions that are exponential in the number of
 # arguments (pythonic) or rescan the text for each unclosed tag. Input beyond these limits would stall the worker.
 MAX_ARGUMENTS = 12
