@@ -18,10 +18,10 @@ from tests.support.store.etcd import store_on
 
 KEYS = Keys("verdicts")
 LATER = "2999-01-01T00:00:00.000Z"
-REFUSED = PoisonRecord(digest="d1", model="m", is_refused=True, principal="amy", launches=("a-1",), expires_at=LATER)
+REFUSED = PoisonRecord(digest="d1", model="m", is_proven=True, principal="amy", launches=("a-1",), expires_at=LATER)
 RECORDS = {
     KEYS.poison_requests + "d1": REFUSED,
-    KEYS.poison_requests + "bystander": replace(REFUSED, is_refused=False, marks=1),
+    KEYS.poison_requests + "bystander": replace(REFUSED, is_proven=False, times_blamed=1),
     KEYS.poison_requests + "expired": replace(REFUSED, expires_at="2020-01-01T00:00:00.000Z"),
     KEYS.load_limits + "p": LoadLimitRecord(pool="p", role="unified", limit=8, crash_load=16, expires_at=LATER),
 }

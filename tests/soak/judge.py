@@ -123,7 +123,7 @@ class Judge:
         losses = [line for line in lines if line["event"] in ("stream.migrating", "stream.failed")]
         exchange.lost_launches = sorted({line.get("launch", "") for line in losses})
         suspicions = [line for line in lines if line["event"] == "stream.suspected"]
-        exchange.marks = max((line["marks"] for line in suspicions), default=0)
+        exchange.was_suspected = bool(suspicions)
         pause = measure_pause(exchange, self._timeline)
         report.longest_pause = max(report.longest_pause, pause)
         if pause > self._max_pause:

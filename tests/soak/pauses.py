@@ -21,7 +21,7 @@ def find_outages(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Sp
 
 def find_shortages(exchange: Exchange, timeline: Timeline) -> list[Span]:
     """Return the times in which a likely cause of a crash had no group but the last ready one."""
-    return timeline.shortages[exchange.pool] if exchange.marks or exchange.action is Action.POISON else []
+    return timeline.shortages[exchange.pool] if exchange.was_suspected or exchange.action is Action.POISON else []
 
 
 def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[Span]:

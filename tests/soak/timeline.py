@@ -63,8 +63,8 @@ class Exchange(Span):
 
     `earlier` is the request whose stream, stored response or idempotency key it names. `journal` is the mode of a
     resumable stream. `pauses` are the times without an event, and `absences` those between two connections.
-    `lost_launches` are those that it had to leave, according to its gateways' logs. By the same logs, it got so
-    many `marks` as a likely cause of crashes.
+    `lost_launches` are those that it had to leave, according to its gateways' logs. By the same logs, it
+    `was_suspected` of a crash.
     """
 
     name: str = ""
@@ -87,7 +87,7 @@ class Exchange(Span):
     absences: list[Span] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
     lost_launches: list[str] = field(default_factory=list)
-    marks: int = 0
+    was_suspected: bool = False
     error: str = ""
     message: str = ""
     retry_after: float = 0.0

@@ -22,7 +22,7 @@ MIGRATION_LIMIT = 3
 DETACH_GRACE_SECONDS = 15.0
 CATCH_UP_SECONDS = 10.0
 UNKNOWN_LAUNCH_SECONDS = 30.0
-DOUBTFUL_REFUSAL_SECONDS = 600.0
+UNPROVEN_REFUSAL_SECONDS = 600.0
 WRITE_SECONDS = 1.0  # a background write takes up to 0.25 s on an idle machine
 
 MIN_LIMIT = 16  # one fault may hit every client at once, however short the run
@@ -71,7 +71,7 @@ def _was_cancelled_by_takeover(exchange: Exchange, timeline: Timeline) -> object
 
 def _may_have_crashed_an_engine(exchange: Exchange, timeline: Timeline) -> object:
     """Only requests crash engines in a soak. A kill must make no suspect."""
-    crashes = timeline.find((Kind.POISON, Kind.OVERLOAD), exchange, [exchange.pool], DOUBTFUL_REFUSAL_SECONDS)
+    crashes = timeline.find((Kind.POISON, Kind.OVERLOAD), exchange, [exchange.pool], UNPROVEN_REFUSAL_SECONDS)
     return "may have crashed" in exchange.message and crashes
 
 

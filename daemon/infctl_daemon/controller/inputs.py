@@ -17,7 +17,7 @@ from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, ModelUse, Node, Pool
-from infctl.domain.request.poison import PoisonCounts
+from infctl.domain.routing.blame.poison import PoisonCounts
 from infctl.store.records.cluster import GroupSpec, NodeSpec, NodeStatus, PoolSpec
 from infctl.store.records.controller import CONTROLLER
 from infctl.store.records.gateways import LaunchLoad

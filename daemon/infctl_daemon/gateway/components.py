@@ -65,6 +65,7 @@ from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 from infctl_daemon.gateway.scheduler.blame.failover import Failover
+from infctl_daemon.gateway.scheduler.blame.isolation import Isolation
 from infctl_daemon.gateway.scheduler.blame.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
 from infctl_daemon.gateway.scheduler.blame.verdict_store import TTL_SECONDS, VerdictStore
@@ -294,7 +295,7 @@ class Components:
         self._build_crash_handling()
         conversations = Conversations(context, table)
         self._turns = Turns(context, table, conversations, slot_queue)
-        router = Router(table, self._suspects, self.requests, registry, slot_queue, conversations)
+        router = Router(table, self._isolation, self.requests, registry, slot_queue, conversations)
         sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
         self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
         self.migrator = Migrator(table, registry, router, self.admission, self._failover, self.prefill_queue)
@@ -324,7 +325,8 @@ class Components:
             context=context, table=table, registry=registry, router=router, admission=self.admission,
             replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
             poller=self.poller, pool=self.pool, last_seen=self.last_seen, engine_tls=self._engine_ssl,
-            trace_of=trace_of, launches=self._launches, suspects=self._suspects, prefill_queue=self.prefill_queue,
+            trace_of=trace_of, launches=self._launches, suspects=self._suspects, isolation=self._isolation,
+            prefill_queue=self.prefill_queue,
         )  # fmt: skip
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
@@ -358,12 +360,13 @@ class Components:
         etcd = self.store, self.etcd_writer, lease.current
         requests = VerdictStore(*etcd, context.keys.poison_requests, PoisonRecord)
         limits = VerdictStore(*etcd, context.keys.load_limits, LoadLimitRecord)
-        self._suspects = Suspects(context, table, launches, requests)
+        self._suspects = Suspects(context, launches, requests)
+        self._isolation = Isolation(context, table, launches, self._suspects)
         load_limits = LoadLimits(context, table, launches, self._suspects, limits, self.records)
         table.cluster_load.find_crash_limit = load_limits.find_limit
         self.replays = ReplayQueue(context)
-        self._failover = Failover(context, self.replays, self._suspects, load_limits)
-        launches.on_faulty_gpu = self._suspects.excuse_faulty_gpus
+        self._failover = Failover(context, table, self.replays, self._suspects, load_limits)
+        launches.on_faulty_gpu = self._suspects.clear_faulty_gpus
         self._crash_handling = launches, lease, requests, limits, load_limits
 
     def _make_tracer(self) -> Tracer | None:
@@ -495,8 +498,8 @@ class Components:
 
         self.status = GatewayStatus(
             context=context, table=table, registry=registry, admission=self.admission, failover=self._failover,
-            breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
-            clients=auth.limiter, load=self.load, aborts=aborts, usage=usage,
+            isolation=self._isolation, breakers=self.breakers, journal=self.journal, lease=self.own_lease,
+            compactor=self._compactor, clients=auth.limiter, load=self.load, aborts=aborts, usage=usage,
             etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,
             demand=demand, tls=auth.tls if settings.worker <= 1 else None,
         )  # fmt: skip

@@ -183,8 +183,8 @@ class LaunchLost:
 
 
 @value
-class Condemned:
-    """The request may crash engines (R8), or it outlasted the hang deadline (R6).
+class Blamed:
+    """The request is blamed for a crash (R8), or it outlasted the hang deadline (R6).
 
     Unless that `is_proven`, its client may send it again.
     """
@@ -265,7 +265,7 @@ RequestEvent = (
     | AttemptFinished
     | AttemptBroken
     | LaunchLost
-    | Condemned
+    | Blamed
     | GatewayFailed
     | ReaderLeft
     | ReaderJoined

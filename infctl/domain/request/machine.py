@@ -155,7 +155,7 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             if launch in request.excluded:
                 return request, ()
             return replace(request, excluded=(launch, *request.excluded)), ()
-        case ev.Condemned(why, is_proven) if request.phase is not Phase.CANCELLING:
+        case ev.Blamed(why, is_proven) if request.phase is not Phase.CANCELLING:
             return _fail(request, ErrorType.POISON if is_proven else ErrorType.UNAVAILABLE, why)
         case ev.GatewayFailed(why):
             if request.phase is Phase.CANCELLING:

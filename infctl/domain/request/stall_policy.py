@@ -8,7 +8,7 @@ next worker too (ADR 43). A request that cannot be moved stays: the worker may w
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from infctl.domain.request.poison import has_just_started
+from infctl.domain.request.phases import has_just_started
 
 SLOW_PREFILL = 200.0  # tokens a second, assumed for a worker whose rate has not been measured
 SUSPECT_AFTER = 0.1  # of the hang deadline, so 30 s: longer than most compiles, and shorter than clients' timeouts

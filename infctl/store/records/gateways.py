@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from infctl.domain.operations.planner.cluster import ModelUse
-from infctl.domain.request.poison import PoisonCounts
+from infctl.domain.routing.blame.poison import PoisonCounts
 from infctl.store.codec import Record
 from infctl.store.records.conversations import ConversationReport
 from infctl.store.records.key_usage import KeyUsage

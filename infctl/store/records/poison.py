@@ -2,6 +2,8 @@
 
 import contextlib
 
+import msgspec
+
 from infctl.store.codec import Record
 from infctl.store.stamp import ms_of
 
@@ -25,15 +27,15 @@ class CrashVerdict(Record, frozen=True, kw_only=True):
 
 
 class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
-    """`tools/crashes/requests/<digest>`: a suspect, whose `marks` pass to a request that is sent again.
+    """`tools/crashes/requests/<digest>`: the crashes of a request, which count against it when it is sent again.
 
-    `is_refused`: it is poison, and not just one of several likely causes. `stream` and `principal` say who sent it.
+    `is_proven`: it is poison, and not just one of several likely causes. `stream` and `principal` say who sent it.
     """
 
     digest: str
     model: str
-    is_refused: bool = False
-    marks: int = 0
+    is_proven: bool = msgspec.field(default=False, name="is_refused")
+    times_blamed: int = msgspec.field(default=0, name="marks")
     prompt_tokens: int = 0
     output_tokens: int = 0
     stream: str = ""
@@ -43,7 +45,7 @@ class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
     @property
     def refusal_end(self) -> str:
         """Until when the request is refused or was, or ""."""
-        return self.refused_until or (self.expires_at if self.is_refused else "")
+        return self.refused_until or (self.expires_at if self.is_proven else "")
 
 
 class LoadLimitRecord(CrashVerdict, frozen=True, kw_only=True):
@@ -58,3 +60,7 @@ class LoadLimitRecord(CrashVerdict, frozen=True, kw_only=True):
     crash_load: int
     is_probing: bool = False
     setbacks: int = 0
+
+    @property
+    def has_risen(self) -> bool:
+        return self.is_probing or self.setbacks > 0

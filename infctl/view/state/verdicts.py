@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from infctl.domain.request.poison import MARKS_FOR_REFUSAL
+from infctl.domain.routing.blame.poison import BLAMES_FOR_REFUSAL
 from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 from infctl.store.stamp import now_text
 from infctl.view.state.snapshot import Snapshot
@@ -20,7 +20,7 @@ class Verdict:
 def list_verdicts(snapshot: Snapshot) -> dict[str, Verdict]:
     verdicts = {name: _describe_limit(name, limit) for name, limit in snapshot.load_limits.items()}
     for name, request in snapshot.poison_requests.items():
-        if request.is_refused or request.marks >= MARKS_FOR_REFUSAL:
+        if request.is_proven or request.times_blamed >= BLAMES_FOR_REFUSAL:
             verdicts[name] = _describe_request(name, request)
     return dict(sorted(verdicts.items()))
 
@@ -31,7 +31,7 @@ def _describe_request(name: str, request: PoisonRecord) -> Verdict:
     hint = f"once the engine is fixed, run infctl delete verdict/{name}"
     if request.refusal_end <= now_text():
         return Verdict("Isolated", request, f"{subject} avoids the last ready group, because it may crash it", hint)
-    why = "it crashes engines" if request.is_refused else "it is one of several that may crash engines"
+    why = "it crashes engines" if request.is_proven else "it is one of several that may crash engines"
     return Verdict("Refused", request, f"{subject} is refused, because {why}", hint)
 
 

@@ -66,7 +66,7 @@ async def test_poison_request_fails_alone(tmp_path: Path) -> None:
 
 async def list_refused(cluster):
     listing = await cluster.store.range(cluster.keys.poison_requests)
-    return [record for kv in listing.kvs if (record := decode(PoisonRecord, kv.value)).is_refused]
+    return [record for kv in listing.kvs if (record := decode(PoisonRecord, kv.value)).is_proven]
 
 
 @pytest.mark.simulated

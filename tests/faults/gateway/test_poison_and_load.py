@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
+from infctl.domain.routing.blame.poison import UNPROVEN_REFUSAL_SECONDS
 from tests.faults.gateway.overload import SAFE_LOAD, clients, read_limit, send_bursts
 from tests.faults.gateway.poison_requests import BAD_REQUEST, POISON, SIM, SLOW_PREFILL, WAITING_POOL, send_with_retries
 from tests.support.clients.stream_client import body, until, watch
@@ -64,7 +64,7 @@ async def test_load_does_not_excuse_a_request_that_crashes_an_engine_after_its_r
         await cluster.healthy("a", "b")
         error = await send_beside(cluster, request, 9)
         assert error["type"] == "unavailable" and "is refused" in error["message"]
-        await asyncio.sleep(DOUBTFUL_REFUSAL_SECONDS + 5)
+        await asyncio.sleep(UNPROVEN_REFUSAL_SECONDS + 5)
         assert (await send_beside(cluster, request, 9))["type"] == "poison"
         assert {fault.group for fault in await cluster.faults()} == {"a"}
         assert not await read_limit(cluster)

@@ -7,7 +7,7 @@ import signal
 import psutil
 import pytest
 
-from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
+from infctl.domain.routing.blame.poison import UNPROVEN_REFUSAL_SECONDS
 from tests.faults.gateway.poison_requests import (
     BAD_REQUEST,
     SIM,
@@ -97,7 +97,7 @@ async def test_one_attempt_that_loses_both_halves_of_a_pair_is_not_taken_for_pro
         assert (await first_try).error["retryable"]
         await asyncio.sleep(30)
         assert (await watch(cluster.url, request)).error["type"] == "unavailable"
-        await asyncio.sleep(DOUBTFUL_REFUSAL_SECONDS)
+        await asyncio.sleep(UNPROVEN_REFUSAL_SECONDS)
         assert (await watch(cluster.url, request)).error is None
 
 

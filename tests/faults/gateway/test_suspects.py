@@ -7,7 +7,7 @@ import signal
 import psutil
 import pytest
 
-from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
+from infctl.domain.routing.blame.poison import UNPROVEN_REFUSAL_SECONDS
 from tests.faults.gateway.poison_requests import (
     BAD_REQUEST,
     FAST_RESTART,
@@ -114,7 +114,7 @@ async def test_request_that_decodes_after_its_refusal_is_cleared_although_its_cl
         await asyncio.sleep(0.3)
         (await cluster.rank("a", 0)).send_signal(signal.SIGSEGV)
         assert "is refused" in (await second_try).error["message"]
-        await asyncio.sleep(DOUBTFUL_REFUSAL_SECONDS + 10)
+        await asyncio.sleep(UNPROVEN_REFUSAL_SECONDS + 10)
         seen = Seen()
         third_try = asyncio.create_task(watch(cluster.url, request, seen))
         await until(lambda: len(seen.ids) > 20, 30, "it decodes")

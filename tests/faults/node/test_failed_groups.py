@@ -132,7 +132,7 @@ async def test_poison_verdict_revives_a_group_that_is_not_retried(tmp_path: Path
         await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,)))  # a mere suspect
         await killed(cluster.noded.pid("a", "main"))
         assert not (await cluster.status(phase="failed")).retry_at
-        await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,), is_refused=True))
+        await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,), is_proven=True))
         await cluster.ready(not_launch=launch)
 
 

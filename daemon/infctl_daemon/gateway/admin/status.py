@@ -20,6 +20,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.blame.failover import Failover
+from infctl_daemon.gateway.scheduler.blame.isolation import Isolation
 from infctl_daemon.gateway.scheduler.moves.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.queues.admission import Admission
@@ -44,6 +45,7 @@ class GatewayStatus:
     registry: StreamRegistry
     admission: Admission
     failover: Failover
+    isolation: Isolation
     prefill_queue: PrefillQueue
     breakers: CircuitBreakers
     journal: JournalWriter
@@ -81,7 +83,7 @@ class GatewayStatus:
         }
 
     def recovery_stats(self) -> dict[str, Any]:
-        return merge_stats([self.failover.replays.stats(), self.failover.suspects.stats(), self.prefill_queue.stats()])
+        return merge_stats([self.failover.replays.stats(), self.isolation.stats(), self.prefill_queue.stats()])
 
     def _stats(self) -> dict[str, Any]:
         return {

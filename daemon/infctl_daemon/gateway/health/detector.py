@@ -197,7 +197,7 @@ class FailureDetector(StreamObserver):
         self._handler.handle(launch, why, seconds, unreachable)
 
     def _on_recovered(self, launch: str) -> None:
-        self._handler.excuse(launch)
+        self._handler.clear_blame(launch)
 
     async def _poll_heartbeat(self, launch: str, timeout: float) -> float | None:
         """Return the newest scheduler timestamp (by the launch's clock), or None on a timeout. Raises OwnTrouble."""

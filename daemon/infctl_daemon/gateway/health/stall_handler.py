@@ -62,17 +62,17 @@ class StallHandler:
             unfit=unfit,
         )
         if unfit:
-            self.excuse(launch)
+            self.clear_blame(launch)
         failing = [*self._handle_attempts(launch, why, stall), *self._handle_slices(launch, stall)]
         if failing:
             why = f"its worker made no progress on it within the hang deadline of {hang_seconds:g} s"
             self._fail(launch, failing, why)
 
-    def excuse(self, launch: str) -> None:
+    def clear_blame(self, launch: str) -> None:
         """Count a stall against no request, because it is over or has another cause, unless the launch has ended."""
         if self._table.record(launch) is None or self._table.fault_of(launch) is not None:
             return
-        self._suspects.excuse([launch])
+        self._suspects.clear([launch])
         for stream in self._registry.streams.values():
             if launch in stream.stalls:
                 stream.stalls = tuple(other for other in stream.stalls if other != launch)
@@ -132,19 +132,19 @@ class StallHandler:
         return [other for other in others if self._table.may_be_busy(other) or self._table.record(other) is None]
 
     def _is_repeat(self, stream: Stream, launch: str) -> bool:
-        other_crashes = set(self._suspects.crashes.get(stream, ())) - {launch}
+        other_crashes = set(self._suspects.crashes_of(stream)) - {launch}
         return bool(other_crashes or self._list_other_hangs(stream, launch))
 
     def _blame(self, stream: Stream, launch: str, stall: Stall, request: Affected, action: Action) -> None:
         """Note what the stall says about the stream. Its client may time out, and send it to the next worker."""
         if may_be_cause(stall, request) and launch not in stream.stalls:
             stream.stalls += (launch,)
-        if action in (Action.SUSPECT, Action.FAIL) and launch not in self._suspects.crashes.get(stream, ()):
+        if action in (Action.SUSPECT, Action.FAIL) and launch not in self._suspects.crashes_of(stream):
             record = self._table.record(launch)
             group = record.group if record else ""
             for other in self._list_other_hangs(stream, launch):
-                self._suspects.add_crash(stream, other, group, is_starting=False)
-            self._suspects.add_crash(stream, launch, group, is_starting=request.is_starting)
+                self._suspects.add_crash(stream, other, group, is_starting=False, is_hang=True)
+            self._suspects.add_crash(stream, launch, group, is_starting=request.is_starting, is_hang=True)
 
     def _may_move(self, stream: Stream, launch: str, stall: Stall) -> bool:
         """Check that it is not moving yet, that another group is ready, and that others have not kept failing it."""
@@ -160,4 +160,4 @@ class StallHandler:
             if stream.attempt and launch not in stream.attempt.launches:
                 stream.drop_preparation()
             else:
-                stream.feed(self._suspects.likely_causes.get(stream) or ev.LaunchLost(launch, Break.FROZEN, why))
+                stream.feed(self._suspects.error_of(stream) or ev.LaunchLost(launch, Break.FROZEN, why))

@@ -32,6 +32,7 @@ from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryCont
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.blame.isolation import Isolation
 from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
 from infctl_daemon.gateway.scheduler.cache.prefix_lookup import Booking, PrefixLookup
 from infctl_daemon.gateway.scheduler.moves.prefill_queue import PrefillQueue
@@ -71,6 +72,7 @@ class Dispatcher(StreamObserver):
     admission: Admission
     replays: ReplayQueue
     suspects: Suspects
+    isolation: Isolation
     breakers: CircuitBreakers
     engines: EngineClient
     failures: FailureSink
@@ -131,9 +133,9 @@ class Dispatcher(StreamObserver):
 
     def dispatch(
         self, stream: Stream, effect: ev.Dispatch
-    ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | Queued:
+    ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Blamed | FinishHere | Queued:
         """Find a worker and send it what is left of the request."""
-        outcome = self.suspects.check(stream) or self._dispatch(stream, effect)
+        outcome = self.suspects.admit(stream) or self._dispatch(stream, effect)
         if isinstance(outcome, Queued):
             self.replays.remove_waiting(stream)
         else:
@@ -141,7 +143,7 @@ class Dispatcher(StreamObserver):
         if isinstance(outcome, ev.LaunchAwaited):
             self.replays.add_waiting(stream)
         if isinstance(outcome, ev.NoWorker):
-            return self.launches.judge(stream, outcome, is_barred=bool(self.suspects.find_barred_launches(stream)))
+            return self.launches.judge(stream, outcome, is_barred=bool(self.isolation.find_barred_launches(stream)))
         return outcome
 
     def _dispatch(
@@ -154,13 +156,15 @@ class Dispatcher(StreamObserver):
             prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
             return self._send(stream, epoch, prepared.route, prompt, prepared.choice)
         route = self.router.route(stream, effect, prompt)
-        if self.suspects.must_wait(stream, has_group=not isinstance(route, NoRoute), has_slot=isinstance(route, Route)):
-            return ev.LaunchAwaited(epoch)
         if isinstance(route, Queued):
+            self.isolation.restart_wait(stream, has_group=True)
             return route
         if isinstance(route, NoRoute):
+            self.isolation.restart_wait(stream, has_group=False)
             self.replays.add_waiting(stream)
             return self._explain(stream, effect, route)
+        if not self.isolation.try_start(stream):
+            return ev.LaunchAwaited(epoch)
         choice = prompt.choice(route.prefill or route.decoder)
         if (outcome := self._check_route(stream, effect, route, prompt)) is not None:
             return outcome
@@ -190,7 +194,7 @@ class Dispatcher(StreamObserver):
         error, message = why_not(no_route, model, known=self.table.serves(model))
         if stream.tokens and (needed := required(stream.job.sampling)):
             message += f" with the capabilities {', '.join(sorted(needed))}"
-        if error is ErrorType.UNAVAILABLE and self.suspects.find_barred_launches(stream):
+        if error is ErrorType.UNAVAILABLE and self.isolation.find_barred_launches(stream):
             message = f"{BARRED} (digest {self.suspects.digest(stream)})"
         return ev.NoWorker(effect.epoch, error, message, from_start=self.router.restart_helps(stream, effect))
 

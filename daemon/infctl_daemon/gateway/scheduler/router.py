@@ -3,6 +3,7 @@
 import dataclasses
 from collections import deque
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from functools import partial
 
 from msgspec import structs
@@ -22,7 +23,7 @@ from infctl.domain.value import replace
 from infctl.store.records.cluster import EndpointRecord
 from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
+from infctl_daemon.gateway.scheduler.blame.isolation import Isolation
 from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
 from infctl_daemon.gateway.scheduler.cache.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
 from infctl_daemon.gateway.scheduler.queues.slot_queue import Line, Preference, SlotQueue
@@ -36,13 +37,52 @@ STALL_RELEASE_SECONDS = 2.5  # for a quarantine to end after its worker has woke
 MAX_PREFERRED = 8  # each is checked whenever a slot becomes free
 
 
+class _Room(Enum):
+    FREE = auto()
+    BUSY = auto()  # the stream would wait for a slot, or behind other prefills
+    FULL = auto()  # it would wait for room in the cache
+
+
+@dataclasses.dataclass
+class _Search:
+    """One search for a route, and the workers that it has passed over, by launch."""
+
+    table: RoutingTable
+    prompt: PrefixLookup
+    has_no_slot: IsBusy
+    may_wait: bool
+    busy: dict[str, Endpoint] = dataclasses.field(default_factory=dict)
+    full: dict[str, Endpoint] = dataclasses.field(default_factory=dict)
+
+    def classify(self, endpoint: Endpoint) -> _Room:
+        if self.may_wait and self.prompt.must_wait_turn(endpoint):
+            return _Room.FULL
+        if self.has_no_slot(endpoint) or self.prompt.must_follow_slices(endpoint):
+            return _Room.BUSY
+        # In the engine's own queue, a step that another cache has turned away would wait without a bound.
+        if self.full and self.table.cluster_load.load.get(endpoint.launch, 0) >= endpoint.max_running:
+            return _Room.BUSY
+        return _Room.FREE
+
+    def try_pass_over(self, endpoint: Endpoint) -> bool:
+        """Add a worker to the busy or the full ones. Return False if it is free."""
+        match self.classify(endpoint):
+            case _Room.FREE:
+                return False
+            case _Room.BUSY:
+                self.busy[endpoint.launch] = endpoint
+            case _Room.FULL:
+                self.full[endpoint.launch] = endpoint
+        return True
+
+
 class Router:
     """Works out what a stream requires of a worker, and applies that to the routing table."""
 
     def __init__(
         self,
         table: RoutingTable,
-        suspects: Suspects,
+        isolation: Isolation,
         requests: RequestRegistry,
         registry: StreamRegistry,
         queue: SlotQueue,
@@ -52,7 +92,7 @@ class Router:
         self._conversations = conversations
         self._queue = queue
         self._table = table
-        self._suspects = suspects
+        self._isolation = isolation
         self._requests = requests
         self._recent: RecentPrompts = deque(maxlen=MAX_RECENT_PROMPTS)
 
@@ -75,29 +115,16 @@ class Router:
         is_busy = self._queue.busy_check(stream)
         if prompt.home and (leaving := self._find_leaving_home(stream, prompt, self._requirements(stream), is_busy)):
             return leaving
-        passed_over: dict[str, Endpoint] = {}
-        without_room: dict[str, Endpoint] = {}
-
-        def has_only_margin(endpoint: Endpoint) -> bool:
-            """In the engine's own queue, a step that another cache has turned away would wait without a bound."""
-            return bool(without_room) and self._table.cluster_load.load.get(endpoint.launch, 0) >= endpoint.max_running
-
-        def note_if_busy(endpoint: Endpoint) -> bool:
-            if may_wait and prompt.must_wait_turn(endpoint):
-                without_room[endpoint.launch] = endpoint
-            elif is_busy(endpoint) or prompt.must_follow_slices(endpoint) or has_only_margin(endpoint):
-                passed_over[endpoint.launch] = endpoint
-            return endpoint.launch in passed_over or endpoint.launch in without_room
-
-        route = self._route(stream, effect, prompt.policy, note_if_busy)
+        search = _Search(self._table, prompt, is_busy, may_wait)
+        route = self._route(stream, effect, prompt.policy, search.try_pass_over)
         if isinstance(route, NoRoute):
             return self._find_fallback(stream, effect) or route
         if prompt.home and self._wait_out_stall(stream, prompt, prompt.home, route):
             return Queued()
-        if without_room and note_if_busy(route.decoder):
-            self._wait_for_room(stream, prompt, next(iter(without_room.values())), passed_over)
+        if search.full and search.try_pass_over(route.decoder):
+            self._wait_for_room(stream, prompt, next(iter(search.full.values())), search.busy)
             return Queued()
-        if not (may_wait and passed_over):
+        if not (may_wait and search.busy):
             return route
         if route.is_busy(is_busy):
             if self._table.candidates().mixed and not stream.caller.pin:
@@ -107,8 +134,8 @@ class Router:
         if route.is_busy(prompt.must_follow_slices):
             self._queue.hold(stream, line=Line.PREFILL)
             return Queued()
-        if self._queue.may_prefer(stream) and (preference := self._find_preference(stream, prompt, route, passed_over)):
-            is_long = any(prompt.must_follow_slices(passed_over[launch]) for launch in preference.launches)
+        if self._queue.may_prefer(stream) and (preference := self._find_preference(stream, prompt, route, search.busy)):
+            is_long = any(prompt.must_follow_slices(search.busy[launch]) for launch in preference.launches)
             self._queue.hold(stream, preference, Line.PREFILL if is_long else Line.SLOT)
             return Queued()
         return route
@@ -147,7 +174,7 @@ class Router:
         home = prompt.home
         if home is None or not self.is_leaving(home.launch):
             return None
-        if self._table.may_be_busy(home.launch) or home.launch in self._suspects.find_barred_launches(stream):
+        if self._table.may_be_busy(home.launch) or home.launch in self._isolation.find_barred_launches(stream):
             return None
         for endpoint in self._table.endpoints():
             if endpoint.launch == home.launch and compatible(endpoint, requirements) and not is_busy(endpoint):
@@ -192,7 +219,7 @@ class Router:
             return None
         if effect.epoch != FIRST or stream.state.retries:
             return None
-        barred = self._suspects.find_barred_launches(stream)
+        barred = self._isolation.find_barred_launches(stream)
         endpoints = [
             endpoint
             for endpoint in self._table.endpoints()
@@ -277,7 +304,7 @@ class Router:
         recovering = effect.recovering
         retry = effect.retry
         requirements = self._requirements(stream)
-        if epoch.attempt > 1 or epoch.term > 1 or any(self._suspects.find_barred_launches(stream)):
+        if epoch.attempt > 1 or epoch.term > 1 or any(self._isolation.find_barred_launches(stream)):
             requirements = self._retry_requirements(stream, exclude, recovering=recovering, retry=retry)
         # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
         is_searching = recovering and not stream.state.launch
@@ -357,7 +384,7 @@ class Router:
         if placement.transfer is None or not placement.transfer.failed:
             return []
         pair = {placement.transfer.source, placement.launch}
-        others = excluded - pair | frozenset(self._suspects.find_barred_launches(stream))
+        others = excluded - pair | frozenset(self._isolation.find_barred_launches(stream))
         return [others | pair, others | {placement.transfer.source}, others | {placement.launch}]
 
     def _retry_requirements(
@@ -366,7 +393,7 @@ class Router:
         """Return what the worker of a later attempt must be."""
         return replace(
             self._requirements(stream),
-            exclude_launches=frozenset((*exclude, *self._suspects.find_barred_launches(stream))),
+            exclude_launches=frozenset((*exclude, *self._isolation.find_barred_launches(stream))),
             avoid_node=stream.placement.node if recovering and not retry else "",
         )
 

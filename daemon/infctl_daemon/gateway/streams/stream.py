@@ -517,7 +517,7 @@ class Stream:
             self.complete(ev.NothingLeft(epoch, "stop"), stop)
             return
         outcome = self._dispatcher.dispatch(self, effect)
-        if isinstance(outcome, ev.NoWorker | ev.LaunchAwaited | ev.Condemned):
+        if isinstance(outcome, ev.NoWorker | ev.LaunchAwaited | ev.Blamed):
             self.feed(outcome)
         elif isinstance(outcome, FinishHere):
             self.complete(ev.NothingLeft(epoch, outcome.reason), outcome.matched)

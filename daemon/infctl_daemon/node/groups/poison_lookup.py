@@ -26,5 +26,5 @@ async def report_poison(context: NodeContext, state: Callable[[], Group], post: 
         with contextlib.suppress(StoreError):
             for kv in (await context.store.range(context.keys.poison_requests)).kvs:
                 record = try_decode(PoisonRecord, kv.value)
-                if record and record.is_refused and any(launch in record.launches for launch, _ in state().ended):
+                if record and record.is_proven and any(launch in record.launches for launch, _ in state().ended):
                     post(PoisonFound(record.launches))

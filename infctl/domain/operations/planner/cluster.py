@@ -6,7 +6,7 @@ from enum import StrEnum
 
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.operations.planner.spec import Host, PoolSpec, PoolStatus, RolloutControl
-from infctl.domain.request.poison import PoisonCounts
+from infctl.domain.routing.blame.poison import PoisonCounts
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from infctl.domain.model import Role
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.evidence import ENOUGH_REQUESTS, Sample
 from infctl.domain.operations.planner.timers import Timers
-from infctl.domain.request.poison import PoisonCounts
+from infctl.domain.routing.blame.poison import PoisonCounts
 from infctl.domain.routing.trial import MIN_FAILURES, MIN_SAMPLES, is_failing
 
 MIN_RESTARTS = 3  # two may be chance, or one poison request

@@ -1,6 +1,9 @@
 """Decides how many requests a group gets once crashes have followed load (ADR 37). Pure."""
 
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from infctl.domain.routing.blame.poison import BLAMES_FOR_REFUSAL, History
 
 EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load
 MIN_CRASHES = 3  # two happen by chance, and to every poison request
@@ -20,6 +23,17 @@ class Crash(NamedTuple):
     is_out_of_memory: bool = False
 
 
+class Limit(Protocol):
+    """The limit in force, and the crashed launches that led to it."""
+
+    @property
+    def limit(self) -> int: ...
+    @property
+    def has_risen(self) -> bool: ...
+    @property
+    def launches(self) -> Sequence[str]: ...
+
+
 def find_evidence(crashes: list[Crash], sustained: int, groups: int, limit: int = 0) -> list[Crash]:
     """Return the crashes that call for a lower limit after the last one, or [].
 
@@ -33,6 +47,29 @@ def find_evidence(crashes: list[Crash], sustained: int, groups: int, limit: int 
     telling = [crash for crash in heavy if crash.load >= MIN_LOAD or crash.is_out_of_memory]
     evidence = heavy if len(heavy) >= MIN_LIGHT_CRASHES else telling
     return evidence if last in evidence and len(evidence) >= max(MIN_CRASHES, CRASHED_SHARE * groups) else []
+
+
+def list_explained(evidence: list[Crash], sustained: int, current: Limit | None, refused: list[History]) -> list[str]:
+    """Return the launches whose crashes the load explains, so that no request is blamed for them.
+
+    `refused` has the requests that the last crash has got refused.
+    """
+    is_back_after_refusal = len(refused) == 1 and refused[0].times_blamed > BLAMES_FOR_REFUSAL
+    # Once the limit has been raised, each crash occurs at a record load, so load cannot clear a request.
+    if is_back_after_refusal or (current and current.has_risen):
+        return []
+    safe_load = max(sustained, current.limit if current else 0)
+    return [crash.launch for crash in evidence if crash.load > safe_load]
+
+
+def find_overload(evidence: list[Crash], launch: str, current: Limit | None, refused: list[History]) -> Crash | None:
+    """Return the crash from which a new limit follows after that of `launch`, if one does."""
+    if not evidence or len(refused) == 1:
+        return None  # It counts if crashes go on without that request, which may have been just one too many.
+    lightest = min(evidence, key=lambda crash: crash.load)
+    if current and (launch in current.launches or lightest.load > raise_limit(current.limit)):
+        return None  # a peer was quicker, or these requests had started before the limit
+    return lightest
 
 
 def lower_limit(crash: Crash, sustained: int) -> int:

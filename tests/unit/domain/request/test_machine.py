@@ -77,7 +77,7 @@ SOME_EVENTS: tuple[ev.RequestEvent, ...] = (
     ev.LaunchLost("a-1", Break.FROZEN, "silent"),
     ev.LaunchLost("", Break.FAULT, "nobody"),
     ev.LaunchLost("a-1", Break.FAULT, "of another request", spends=False),
-    ev.Condemned("ends engines"),
+    ev.Blamed("ends engines"),
     ev.GatewayFailed("a bug"),
     ev.ReaderLeft(),
     ev.TakenOver(),

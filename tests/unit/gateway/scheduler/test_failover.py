@@ -15,7 +15,7 @@ from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.phases import Phase
-from infctl.domain.request.poison import DOUBTFUL_REFUSAL_SECONDS
+from infctl.domain.routing.blame.poison import UNPROVEN_REFUSAL_SECONDS
 from infctl.domain.routing.queues.admission import Priority
 from infctl.store.records.cluster import FaultNotice
 from infctl.store.records.poison import PoisonRecord
@@ -23,6 +23,7 @@ from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.scheduler.blame import failover as module
 from infctl_daemon.gateway.scheduler.blame.failover import Failover
+from infctl_daemon.gateway.scheduler.blame.isolation import Isolation
 from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
 from infctl_daemon.gateway.scheduler.blame.verdict_store import VerdictStore
 from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
@@ -51,17 +52,18 @@ class Gateway:
         launches = LaunchWatch(context=context(), table=table, store=Mock(), last_seen=Mock())
         launches.groups = {group: SimpleNamespace(pool="p", role="unified", template_hash="") for group in groups}
         verdicts = verdicts or VerdictStore(Mock(), Mock(), Mock(), "", PoisonRecord)
-        self.suspects = Suspects(context(), table, launches, verdicts)
+        self.suspects = Suspects(context(), launches, verdicts)
+        self.isolation = Isolation(context(), table, launches, self.suspects)
         self.suspects.digest = lambda stream: stream.id.removesuffix(" again")
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
         self.load_limits = Mock()
         self.replays = ReplayQueue(context())
-        self.failover = Failover(context(), self.replays, self.suspects, self.load_limits)
+        self.failover = Failover(context(), table, self.replays, self.suspects, self.load_limits)
 
     @property
-    def marks(self):
-        return {digest: record.marks for digest, record in self.suspects.verdicts.records.items()}
+    def times_blamed(self):
+        return {digest: record.times_blamed for digest, record in self.suspects.verdicts.records.items()}
 
     def new_request(self, name, launch="a-1"):
         stream = self.stream(name, launch=launch)
@@ -71,7 +73,7 @@ class Gateway:
 
     def send_again(self, name):
         stream = self.new_request(name)
-        assert self.suspects.check(stream) is None
+        assert self.suspects.admit(stream) is None
         return stream
 
     async def crash(self, launch, *streams):
@@ -137,20 +139,20 @@ async def test_steady_stream_moves_at_once_and_its_crash_counts_once(notice_firs
         stream.state.launch = "b-1"
         gateway.end_launch("a-1")
     assert gateway.events[0][1].launch == "a-1"
-    assert gateway.suspects.crashes[stream] == ("a-1",)
-    assert not gateway.suspects.find_barred_launches(stream)
+    assert gateway.suspects.crashes_of(stream) == ("a-1",)
+    assert not gateway.isolation.find_barred_launches(stream)
 
 
-async def test_explained_exit_marks_no_stream() -> None:
+async def test_explained_exit_blames_no_stream() -> None:
     gateway = Gateway()
     for reason in ("xid", "hang", "host-lost", "operator"):
         gateway.end_launch("a-1", gateway.new_request("s"), reason=reason)
     gateway.end_launch("a-1", gateway.new_request("s"), precedence=Precedence.KILLED)
-    assert gateway.marks == {} and len(gateway.events) == 5
+    assert gateway.times_blamed == {} and len(gateway.events) == 5
     await asyncio.sleep(2 * JUDGING_SECONDS)
     gateway.load_limits.on_crash.assert_not_called()
     gateway.end_launch("a-1", gateway.new_request("s"), reason="out-of-memory", precedence=Precedence.KILLED)
-    assert gateway.marks == {"s": 1}
+    assert gateway.times_blamed == {"s": 1}
 
 
 async def test_wait_for_the_notice_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,18 +182,18 @@ async def test_a_refusal_clears_the_others_of_its_last_crash() -> None:
     guilty, earlier, later = map(gateway.new_request, ("guilty", "earlier", "later"))
     await gateway.crash("a-0", guilty, earlier)
     guilty, earlier = map(gateway.send_again, ("guilty", "earlier"))
-    assert gateway.suspects.find_barred_launches(earlier) == ["a-1"]
+    assert gateway.isolation.find_barred_launches(earlier) == ["a-1"]
     assert (await gateway.crash("b-0", guilty, later))["guilty"].is_proven
-    assert gateway.suspects.check(earlier) is gateway.suspects.check(later) is None
-    assert not gateway.suspects.find_barred_launches(later)
-    assert gateway.suspects.find_barred_launches(earlier) == ["a-1"], "it may be poison too"
+    assert gateway.suspects.admit(earlier) is gateway.suspects.admit(later) is None
+    assert not gateway.isolation.find_barred_launches(later)
+    assert gateway.isolation.find_barred_launches(earlier) == ["a-1"], "it may be poison too"
 
 
-async def test_copies_in_one_crash_get_one_mark() -> None:
+async def test_copies_in_one_crash_are_blamed_once() -> None:
     """The controller would otherwise take them for a refused request, and excuse a template that crashes."""
     gateway = Gateway()
     await gateway.crash("a-0", gateway.new_request("s"), gateway.new_request("s again"))
-    assert gateway.marks == {"s": 1} and gateway.suspects.count_by_model() == {}
+    assert gateway.times_blamed == {"s": 1} and gateway.suspects.count_by_model() == {}
 
 
 async def test_suspects_start_one_after_another() -> None:
@@ -199,10 +201,10 @@ async def test_suspects_start_one_after_another() -> None:
     first, second = map(gateway.new_request, ("first", "second"))
     await gateway.crash("a-0", first, second)
     first, second = map(gateway.send_again, ("first", "second"))
-    assert not gateway.suspects.must_wait(first, has_group=True, has_slot=True)
-    assert gateway.suspects.must_wait(second, has_group=True, has_slot=True)
+    assert gateway.isolation.try_start(first)
+    assert not gateway.isolation.try_start(second)
     first.tokens = [1, 1]
-    assert not gateway.suspects.must_wait(second, has_group=True, has_slot=True)
+    assert gateway.isolation.try_start(second)
 
 
 async def test_suspects_of_two_gateways_are_not_called_poison() -> None:
@@ -219,16 +221,16 @@ async def test_one_of_two_refused_suspects_is_poison_after_a_third_crash() -> No
     await gateway.crash("a-0", *map(gateway.new_request, "01"))
     errors = await gateway.crash("b-0", *map(gateway.send_again, "01"))
     assert [error.is_proven for error in errors.values()] == [False, False]
-    gateway.suspects.verdicts._clock_offsets["0"] += 1000 * DOUBTFUL_REFUSAL_SECONDS + 1
+    gateway.suspects.verdicts._clock_offsets["0"] += 1000 * UNPROVEN_REFUSAL_SECONDS + 1
     assert (await gateway.crash("b-1", gateway.send_again("0")))["0"].is_proven
-    assert gateway.marks == {"0": 3}, "the other one is cleared"
+    assert gateway.times_blamed == {"0": 3}, "the other one is cleared"
 
 
 async def test_one_of_a_burst_is_poison_only_after_a_third_crash() -> None:
     gateway = Gateway()
     await gateway.crash("a-0", *(gateway.new_request(str(number)) for number in range(20)))
     assert not (await gateway.crash("b-0", gateway.send_again("0")))["0"].is_proven
-    gateway.suspects.verdicts._clock_offsets["0"] += 1000 * DOUBTFUL_REFUSAL_SECONDS + 1
+    gateway.suspects.verdicts._clock_offsets["0"] += 1000 * UNPROVEN_REFUSAL_SECONDS + 1
     assert (await gateway.crash("b-1", gateway.send_again("0")))["0"].is_proven
 
 
@@ -242,9 +244,9 @@ async def test_copies_in_two_crashes_of_a_burst_are_not_called_poison() -> None:
 
 async def test_verdict_of_release_0_4_0_holds() -> None:
     gateway = Gateway()
-    record = PoisonRecord(digest="s", model="m", is_refused=True, marks=5, prompt_tokens=3, launches=("a-0",))
+    record = PoisonRecord(digest="s", model="m", is_proven=True, times_blamed=5, prompt_tokens=3, launches=("a-0",))
     gateway.suspects.verdicts.put("s", record)
-    assert gateway.suspects.check(gateway.new_request("s")).is_proven
+    assert gateway.suspects.admit(gateway.new_request("s")).is_proven
 
 
 def test_broken_connections_do_not_keep_their_streams() -> None:
@@ -259,4 +261,4 @@ async def test_refused_connection_is_no_evidence() -> None:
     gateway = Gateway()
     gateway.failover.on_failure(gateway.new_request("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
     gateway.end_launch("a-1")
-    assert gateway.marks == {}
+    assert gateway.times_blamed == {}

@@ -40,7 +40,7 @@ def test_fault_cause_prefers_the_notice(seen: Break, noticed: str, word: str) ->
     [
         (ev.CancelRequested("client"), "cancelled", "cancelled", []),
         (ev.TermSeen(2), "handed-over", "handed-over", []),
-        (ev.Condemned("it ends engines"), "poison", "failed", [(0, 0, 0, 1)]),
+        (ev.Blamed("it ends engines"), "poison", "failed", [(0, 0, 0, 1)]),
         (ev.TimerFired("deadline", Epoch(1, 1)), "deadline", "failed", [(0, 1, 1, 0)]),
         (ev.NothingLeft, "completed", "resumed", [(1, 0, 0, 0)]),
     ],

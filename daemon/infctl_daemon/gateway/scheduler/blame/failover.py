@@ -9,9 +9,10 @@ from weakref import WeakKeyDictionary
 from infctl.domain.causes import Kind, is_unexplained, traits
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import Phase, is_movable
-from infctl.domain.request.poison import has_just_started
+from infctl.domain.request.phases import has_just_started
 from infctl.store.records.cluster import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.blame.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.blame.suspects import Suspects
 from infctl_daemon.gateway.scheduler.queues.replay_queue import ReplayQueue, sort_by_urgency
@@ -38,6 +39,7 @@ class Failover(StreamObserver):
     """A crash counts once against each of its streams, whether the broken connection or the notice comes first."""
 
     context: GatewayContext
+    table: RoutingWatcher
     replays: ReplayQueue
     suspects: Suspects
     load_limits: LoadLimits
@@ -62,14 +64,14 @@ class Failover(StreamObserver):
         """A starting request stays a possible cause until the engine has dropped it, which a dying one cannot do."""
         loss = self.note_loss(stream, launch, STALL_NOTICE_WINDOW)
         await self.await_aborts(launch, STALL_NOTICE_WINDOW)
-        if self.suspects.table.may_be_busy(launch):  # an engine cannot confirm every abort, such as an embedding's
+        if self.table.may_be_busy(launch):  # an engine cannot confirm every abort, such as an embedding's
             await asyncio.sleep(loss.expires_at - self.context.now())  # nothing else refers to the stream
         self._losses[stream].pop(launch, None)
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection. A stream that could be blamed, or would end, waits for the notice."""
         if event.kind is not ev.Break.REFUSED or event.spends:  # or the engine never saw it
-            could_be_blamed = self.note_loss(stream, event.launch).is_starting or self.suspects.crashes.get(stream)
+            could_be_blamed = self.note_loss(stream, event.launch).is_starting or self.suspects.crashes_of(stream)
             if could_be_blamed or not (is_movable(stream.state) or stream.state.restartable):
                 asyncio.get_running_loop().call_later(NOTICE_WAIT, stream.feed, event)  # it is stale after a notice
                 return
@@ -84,14 +86,13 @@ class Failover(StreamObserver):
         likely_causes = {}
         if is_unexplained(notice.reason, notice.precedence, notice.xid):
             for stream, loss in losses.items():
-                if self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting):
-                    self.suspects.likely_causes[stream] = None
-            likely_causes = {stream: loss for stream, loss in losses.items() if stream in self.suspects.likely_causes}
+                self.suspects.add_crash(stream, notice.launch, notice.group, is_starting=loss.is_starting)
+            likely_causes = {stream: loss for stream, loss in losses.items() if self.suspects.is_likely_cause(stream)}
             self.crash_loads[notice.launch] = len(losses)
-            self.suspects.table.publish_soon()
+            self.table.publish_soon()
             asyncio.get_running_loop().call_later(PEER_REPORT_WAIT, self._judge_crash, notice, likely_causes)
         elif traits(notice.reason).kind in (Kind.DEVICE, Kind.MEMBERSHIP):  # this explains a stall before it too
-            self.suspects.excuse([notice.launch])
+            self.suspects.clear([notice.launch])
         self._fail_over(notice, [stream for stream in losses if stream not in likely_causes])
 
     def _judge_crash(self, notice: FaultNotice, likely_causes: dict[Stream, _Loss]) -> None:
@@ -100,11 +101,11 @@ class Failover(StreamObserver):
         why = f"its engine crashed: {notice.reason} ({notice.fault_id})"
         self.suspects.judge(notice.launch, list(likely_causes), why)
         for stream, loss in likely_causes.items():
-            if (error := self.suspects.likely_causes.get(stream)) and loss.has_source:
+            if (error := self.suspects.error_of(stream)) and loss.has_source:
                 stream.drop_preparation()
             elif error:
                 stream.feed(error)
-        self._fail_over(notice, [stream for stream in likely_causes if stream not in self.suspects.likely_causes])
+        self._fail_over(notice, [stream for stream in likely_causes if not self.suspects.is_likely_cause(stream)])
 
     def _fail_over(self, notice: FaultNotice, streams: list[Stream]) -> None:
         for stream in sort_by_urgency(streams):

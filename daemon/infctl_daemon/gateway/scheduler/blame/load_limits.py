@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from infctl.domain.causes import Cause
 from infctl.domain.model import Endpoint
-from infctl.domain.request.poison import MARKS_FOR_REFUSAL
 from infctl.domain.routing.blame import load_limit
 from infctl.domain.routing.blame.load_limit import END_FACTOR, EVIDENCE_SECONDS, RAISE_SECONDS, Crash, raise_limit
 from infctl.store.records.cluster import FaultNotice, GroupSpec
@@ -60,16 +59,10 @@ class LoadLimits:
         groups = sum(_name_limit(other) == name for other in self.launches.groups.values())
         evidence = load_limit.find_evidence(crashes, sustained, groups, current.limit if current else 0)
         refused = self.suspects.list_refused(notice.launch)
-        is_back_after_refusal = len(refused) == 1 and refused[0].marks > MARKS_FOR_REFUSAL
-        has_risen = current and (current.is_probing or current.setbacks)  # so poison would always meet a new peak
-        if not is_back_after_refusal and not has_risen:
-            safe_load = max(sustained, current.limit if current else 0)
-            self.suspects.excuse([crash.launch for crash in evidence if crash.load > safe_load])
-        if not evidence or len(self.suspects.list_refused(notice.launch)) == 1:
-            return  # It counts if crashes go on without that request, which may have been just one too many.
-        lightest = min(evidence, key=lambda crash: crash.load)
-        if current and (notice.launch in current.launches or lightest.load > raise_limit(current.limit)):
-            return  # a peer was quicker, or these requests had started before the limit
+        self.suspects.clear(load_limit.list_explained(evidence, sustained, current, refused))
+        still_refused = self.suspects.list_refused(notice.launch)
+        if (lightest := load_limit.find_overload(evidence, notice.launch, current, still_refused)) is None:
+            return
         limit = min(load_limit.lower_limit(lightest, sustained), current.limit if current else sent)
         record = LoadLimitRecord(
             pool=group.pool, role=group.role, template_hash=group.template_hash, group=group.name, limit=limit,

@@ -72,7 +72,7 @@ class Migrator:
         move = Move(Source.HEALTHY, switch, state.launch, f"moved by {by}", state.committed, to=to, is_named=is_named)
         if not self.router.can_migrate(stream, to) or not self._prepare(stream, move):
             return NotMigrated("no-other-worker", f"no other ready group{f' {to}' if to else ''} can take it")
-        self.failover.suspects.likely_causes.pop(stream, None)  # or its attempt on the target would fail
+        self.failover.suspects.release(stream)  # or its attempt on the target would fail
         return None
 
     def leave_stall(self, stream: Stream, launch: str, why: str, seconds: float, *, is_suspect: bool = False) -> None:
@@ -123,7 +123,7 @@ class Migrator:
 
     def has_failed_often(self, stream: Stream) -> bool:
         """Check whether it may have crashed a target, or has lately failed on so many that an attempt would too."""
-        if stream in self.failover.suspects.likely_causes:
+        if self.failover.suspects.is_likely_cause(stream):
             return True
         failed = self._failed_slices.get(stream, NO_FAILED_SLICES)
         now = stream.context.now()

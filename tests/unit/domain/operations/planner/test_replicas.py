@@ -9,7 +9,7 @@ from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Group, 
 from infctl.domain.operations.planner.plan import plan
 from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
 from infctl.domain.operations.planner.timers import Memory
-from infctl.domain.request.poison import PoisonCounts
+from infctl.domain.routing.blame.poison import PoisonCounts
 from tests.support.fakes.model_cluster import ModelCluster, Template, node, role
 
 

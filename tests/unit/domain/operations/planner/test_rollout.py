@@ -8,7 +8,7 @@ from infctl.domain.operations.planner.actions import Create, Drain
 from infctl.domain.operations.planner.cluster import Load
 from infctl.domain.operations.planner.history import MAX_HISTORY
 from infctl.domain.operations.planner.timers import Memory
-from infctl.domain.request.poison import PoisonCounts
+from infctl.domain.routing.blame.poison import PoisonCounts
 from tests.support.fakes.model_cluster import ModelCluster, Template, node, role
 
 USUAL = {"attempts": 100, "itl_ms": 20.0, "ttft_ms": 300.0, "prompt_tokens": 100_000, "cached_tokens": 80_000}
