@@ -118,7 +118,7 @@ class RequestModel(WeightedModel):
                     attempt.barred |= launch in (attempt.launch, attempt.prefill)
                 case ev.TokensArrived(epoch) if attempt.epoch == epoch and self.gateway.state.phase is Phase.DECODING:
                     attempt.prefill = ""  # nothing can be said before the cache is there
-                case ev.CancelRequested() | ev.Condemned() | ev.GatewayFailed():
+                case ev.CancelRequested() | ev.Blamed() | ev.GatewayFailed():
                     attempt.barred = True
                 case ev.TermSeen(term):
                     attempt.barred |= term > attempt.epoch.term
@@ -425,7 +425,7 @@ class RequestModel(WeightedModel):
         if sure or self.gateway.state.phase in ENDED:
             running = self.gateway.state.phase not in ENDED
             life = self.lives
-            self.feed(ev.Condemned("it ends engines"))
+            self.feed(ev.Blamed("it ends engines"))
             if running and life == self.lives:
                 (ending,) = self.gateway.endings
                 assert isinstance(ending, ev.Fail) and ending.error is ErrorType.POISON
