@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from infctl.domain.causes import Precedence
 from infctl.domain.ids import Epoch
@@ -194,6 +195,15 @@ async def test_copies_in_one_crash_are_blamed_once() -> None:
     gateway = Gateway()
     await gateway.crash("a-0", gateway.new_request("s"), gateway.new_request("s again"))
     assert gateway.times_blamed == {"s": 1} and gateway.suspects.count_by_model() == {}
+
+
+async def test_request_that_equals_a_suspect_is_logged_once() -> None:
+    gateway = Gateway()
+    await gateway.crash("a-0", gateway.new_request("s"))
+    with capture_logs() as lines:
+        copy = gateway.send_again("s again")
+        gateway.suspects.admit(copy)
+    assert [(line["event"], line["request_id"]) for line in lines] == [("stream.suspected", "s again")]
 
 
 async def test_suspects_start_one_after_another() -> None:

@@ -86,9 +86,7 @@ class Suspects(StreamObserver):
         if history is None:
             return
         self._create_record(stream, group, history)
-        if history.times_blamed:
-            request_id = request_of(stream.id) or stream.id
-            log.info("stream.suspected", request_id=request_id, times=history.times_blamed, launches=history.crashes)
+        _log_suspect(stream, history)
         if history.is_refused(now):
             self._refused.add(stream.job.request.model, now)
 
@@ -128,9 +126,13 @@ class Suspects(StreamObserver):
             return self.error_of(stream) or ev.LaunchAwaited(stream.state.epoch)
         if not has_just_started(len(stream.tokens)) or (record := self._find_record(stream)) is None:
             return None
-        self._streams[stream] = StreamBlame(record.launches)
+        history = self._read_history(record)
+        now = self.context.now()
+        if stream not in self._streams and not history.is_refused(now):
+            _log_suspect(stream, history)  # or nothing would tell why this copy waits beside a ready group
+        self._streams[stream] = StreamBlame(history.crashes)
         is_any_pending = any(other.status is Status.PENDING for other in self._streams.values())
-        status = poison.admit(self._read_history(record), self.context.now(), is_any_pending=is_any_pending)
+        status = poison.admit(history, now, is_any_pending=is_any_pending)
         if status is Status.PENDING:
             return ev.LaunchAwaited(stream.state.epoch)
         return self._renew_refusal(record) if status is Status.FAILED else None
@@ -231,3 +233,9 @@ class Suspects(StreamObserver):
         reason = "has crashed engines" if record.is_proven else "was one of several that may have crashed engines"
         why = f"{prefix}this request {reason}, and is refused until {end} (digest {record.digest})"
         return ev.Blamed(why, is_proven=record.is_proven)
+
+
+def _log_suspect(stream: Stream, history: History) -> None:
+    if history.times_blamed:
+        request_id = request_of(stream.id) or stream.id
+        log.info("stream.suspected", request_id=request_id, times=history.times_blamed, launches=history.crashes)
