@@ -30,6 +30,7 @@ from infctl_daemon.engine.sim.model import SPECIALS, write_model
 from infctl_daemon.proc.state_file import GroupState, StateFile
 from tests.soak.report import Report
 from tests.soak.settings import (
+    CRASH_ABOVE_RUNNING,
     GATEWAYS,
     NODES,
     PLAIN_POOL,
@@ -53,7 +54,6 @@ from tests.support.store.valkey import Valkey, running_valkey
 
 API_KEYS = tuple(f"tenant-{number}" for number in range(8))
 STREAMS_PER_KEY = 24  # twice what a key's clients need, so a count that leaks ends in a 429
-CRASH_ABOVE_RUNNING = 12  # in the plain pool
 _PARSERS = ("--tool-call-parser", "qwen", "--reasoning-parser", "qwen3")
 
 

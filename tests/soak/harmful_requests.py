@@ -5,17 +5,16 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from tests.soak.client import MAX_RETRY_SECONDS, Client, ClientContext
-from tests.soak.cluster import CRASH_ABOVE_RUNNING, wait_for
+from tests.soak.cluster import wait_for
 from tests.soak.schedule import DAEMON_FAULTS, ETCD_OUTAGES, Kind
-from tests.soak.settings import NODES, PLAIN_POOL, WAIT_SECONDS
+from tests.soak.settings import NODES, OVERLOAD_CLIENTS, PLAIN_POOL, WAIT_SECONDS
 from tests.soak.timeline import Span
 from tests.soak.verdict import DISCONNECTED
 from tests.soak.workload import Mode, make_plain_cases, make_poison
 
 MAX_POISON_CRASHES = 2  # by docs/concepts/crashes.md, for one that gets no token
-UNSTORED_CRASHES = 1  # for each gateway that is killed with the request, before it could store its mark
+UNSTORED_CRASHES = 1  # for each gateway that is killed with the request, before it could store the crash
 POISON_REFUSALS = 5  # enough to reach most gateway processes
-OVERLOAD_CLIENTS = 2 * CRASH_ABOVE_RUNNING + 8  # too many for both replicas
 OVERLOAD_SECONDS = 20.0  # for several restarts
 
 Crashes = dict[str, bool]  # by launch, whether gateways could get its fault notice
@@ -34,7 +33,7 @@ async def _record_crashes(context: ClientContext, kind: Kind, pool: str, message
         timeline = context.report.timeline
         now = Span(context.report.now())
         for node in NODES:
-            # Without etcd or the daemon there is no fault notice, so nothing is marked.
+            # Without etcd or the daemon there is no fault notice, so no request is blamed.
             has_notice = not timeline.find(ETCD_OUTAGES, now) and not timeline.find(DAEMON_FAULTS, now, [node])
             for launch in cluster.search_engine_logs(pool, message, [node]) - earlier:
                 crashes.setdefault(launch, has_notice)

@@ -17,14 +17,13 @@ from infctl.client.local.plan import Engine, Layout
 from tests.soak.client import Client, ClientContext
 from tests.soak.cluster import SoakCluster, make_pools, start_cluster, wait_for
 from tests.soak.faults import Injector
-from tests.soak.harmful_requests import OVERLOAD_CLIENTS
 from tests.soak.judge import Judge
 from tests.soak.leaks import SAMPLE_SECONDS, LeakCheck
 from tests.soak.pauses import MAX_PAUSE_SECONDS
 from tests.soak.recovery import check_recovery, read_capacity
 from tests.soak.report import Report
 from tests.soak.schedule import ROUND_SECONDS, SHORTEST_SECONDS, Fault, Kind, list_kinds, make_schedule
-from tests.soak.settings import PLAIN_POOL, POOLS, RequestStore, Settings, Timers
+from tests.soak.settings import OVERLOAD_CLIENTS, PLAIN_POOL, POOLS, RequestStore, Settings, Timers
 from tests.soak.sleeping_pools import WAKE_UP, ask_in_turn
 from tests.soak.timeline import Action, Timeline
 from tests.soak.verdict import compute_limit, find_excesses

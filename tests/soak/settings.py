@@ -13,6 +13,8 @@ POOLS = (POOL, PLAIN_POOL, "embed", "rerank")
 SLEEPING_POOLS = ("idle-a", "idle-b", "idle-c", "idle-d")  # each node has room for one
 REPO = "acme/idle"  # their model on the hub
 REPLICAS = 3
+CRASH_ABOVE_RUNNING = 12  # in the plain pool
+OVERLOAD_CLIENTS = 2 * CRASH_ABOVE_RUNNING + 8  # too many for both its replicas
 WAIT_SECONDS = 600.0  # ends whatever hangs
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from infctl_daemon.gateway.scheduler.dispatcher import BARRED
 from tests.soak.answers import find_difference, read_answer
 from tests.soak.leaks import measure_growth
 from tests.soak.pauses import measure_outage, measure_pause
@@ -69,6 +70,15 @@ def test_single_faults_that_excuse_an_error(error, fields, excuses):
     exchange = make_exchange(error, **fields)
     assert {kind for kind in Kind if find_allowance(exchange, make_timeline(kind))} == set(excuses)
     assert not find_allowance(exchange, make_timeline())
+
+
+def test_a_burst_explains_barred_retries_only_while_its_crash_leaves_one_group():
+    retry = make_exchange("unavailable", pool=PLAIN_POOL, message=BARRED)
+    timeline = make_timeline(Kind.OVERLOAD, target=PLAIN_POOL)
+    timeline.injections[0].launches.add("plain-0-a")
+    assert find_allowance(retry, timeline).name != "retry of a burst"
+    timeline.shortages[PLAIN_POOL].append(Span(20, 70))
+    assert find_allowance(retry, timeline).name == "retry of a burst"
 
 
 def test_only_the_crashes_of_its_own_workers_count_against_a_request():

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from tests.soak.pauses import find_obstacles
 from tests.soak.schedule import ETCD_OUTAGES, GATEWAY_FAULTS, GATEWAY_KILLS, VALKEY_LOSSES, Kind
-from tests.soak.settings import NODES, PLAIN_POOL
+from tests.soak.settings import NODES, OVERLOAD_CLIENTS, PLAIN_POOL
 from tests.soak.timeline import AFTERMATH_SECONDS, Action, Exchange, Injection, Span, Timeline
 
 # The clients' own codes.
@@ -30,7 +30,7 @@ MIN_LIMIT = 16  # one fault may hit every client at once, however short the run
 
 @dataclass(frozen=True)
 class Allowance:
-    """`sentence` stands in `page` under docs/. At most `share` of a run's requests may end this way."""
+    """`sentence` stands in `page` under docs/. At most `fixed` and `share` of a run's requests may end so."""
 
     name: str
     codes: tuple[str, ...]
@@ -38,6 +38,7 @@ class Allowance:
     sentence: str
     applies: Callable[[Exchange, Timeline], object]
     share: float = 0.005
+    fixed: int = MIN_LIMIT
 
 
 def _find_owner_faults(exchange: Exchange, timeline: Timeline) -> list[Injection]:
@@ -73,6 +74,14 @@ def _may_have_crashed_an_engine(exchange: Exchange, timeline: Timeline) -> objec
     """Only requests crash engines in a soak. A kill must make no suspect."""
     crashes = timeline.find((Kind.POISON, Kind.OVERLOAD), exchange, [exchange.pool], UNPROVEN_REFUSAL_SECONDS)
     return "may have crashed" in exchange.message and crashes
+
+
+def _is_barred_after_burst(exchange: Exchange, timeline: Timeline) -> bool:
+    """A burst has crashed an engine of its pool, and only one group serves."""
+    bursts = timeline.find([Kind.OVERLOAD], exchange, [exchange.pool], UNPROVEN_REFUSAL_SECONDS)
+    has_crashed = any(burst.launches for burst in bursts)
+    has_one_group = any(shortage.overlaps(exchange) for shortage in timeline.shortages[exchange.pool])
+    return "the last ready group" in exchange.message and has_crashed and has_one_group
 
 
 def _cannot_leave_lost_worker(exchange: Exchange, timeline: Timeline) -> bool:
@@ -230,6 +239,15 @@ ALLOWANCES = (
         _met_overload,
     ),
     Allowance(
+        "retry of a burst",
+        ("unavailable",),
+        "reference/crash-rules.md",
+        "If a burst of new requests crashes an engine, all of them become suspects. In a pool of two, their retries "
+        "fail or wait until that engine is back, although the other one has room.",
+        _is_barred_after_burst,
+        fixed=OVERLOAD_CLIENTS,
+    ),
+    Allowance(
         "likely cause of a crash",
         ("unavailable",),
         "concepts/crashes.md",
@@ -326,7 +344,7 @@ def find_allowance(exchange: Exchange, timeline: Timeline) -> Allowance | None:
 
 
 def compute_limit(allowance: Allowance, requests: int) -> int:
-    return MIN_LIMIT + int(allowance.share * requests)
+    return allowance.fixed + int(allowance.share * requests)
 
 
 def find_excesses(errors: Counter[Allowance], requests: int) -> list[Allowance]:
