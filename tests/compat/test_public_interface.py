@@ -7,6 +7,7 @@ import pytest
 
 from tests.compat.interface import SECTIONS, breaks
 from tests.compat.release import TODAY, describe
+from tests.support.inputs.recorded_steps import RENAMED
 
 # Only a new pool without `canary.answer` gets another prompt.
 CANARY_DEFAULT = ("configuration", "Pool.spec.canary.prompt", 'default "The quick brown fox jumps over"')
@@ -76,6 +77,8 @@ def current(tmp_path_factory):
 @pytest.fixture(scope="module")
 def released(release):
     interface = release.fixture("interface.json")
+    for old, new in RENAMED.items():
+        interface["recorded_types"][new] = interface["recorded_types"].pop(old)
     for section, subject, fact in WITHDRAWN.get(release.version, ()):
         interface[section][subject].remove(fact)
     for subject in list(interface["stored_records"]):
