@@ -3,7 +3,12 @@
 from importlib import import_module
 from typing import Any
 
+from typer import Abort, Exit, TyperException
+
+from infctl.cli import io
+from infctl.cli.errors import show, show_bug, show_error
 from infctl.cli.tree import Entry, LazyGroup
+from infctl.domain.errors import InfctlError
 
 # Command names from other tools, and the infctl command to suggest for each.
 SYNONYMS = {
@@ -38,6 +43,30 @@ A group is one SGLang engine; a pool is the groups that serve one model."""
 EPILOG = """\b
 Exit codes: infctl help exit-codes
 Selecting a cluster: infctl help contexts"""
+
+
+def run_command(argv: list[str], *, as_json: bool) -> int:
+    """Run a command of the tree, show any error, and return the exit code."""
+    try:
+        result = build().main(args=argv, prog_name="infctl", standalone_mode=False)
+        return result if isinstance(result, int) else 0
+    except Exit as error:
+        return error.exit_code
+    except Abort:
+        io.err("aborted")
+        return 1
+    except TyperException as error:
+        context = getattr(error, "ctx", None)  # only usage errors have one, and their class is private
+        command_path = context.command_path if context is not None else "infctl"
+        message = error.format_message().replace(": Value error, ", ": ", 1)  # pydantic's label says nothing
+        show(message, "Usage", f"{command_path} --help", 2, as_json=as_json)
+        return 2
+    except InfctlError as error:
+        show_error(error, as_json=as_json)
+        return error.exit_code
+    except Exception as error:
+        show_bug(error, as_json=as_json)
+        return 70
 
 
 def build() -> LazyGroup:

@@ -7,20 +7,20 @@ with a short deadline. Commands and options come from `help/words.json`, which `
 import json
 import os
 from collections.abc import Callable, Iterable
+lazy from typing import Any
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    Node = dict[str, Any]
-    # (kind, cluster selection flags) -> names
-    Names = Callable[[str, dict[str, str]], Iterable[str]]
+lazy from infctl.client.names import known_names
+lazy from infctl.config.context import load_contexts
+lazy from infctl.view.kinds import WORDS as KINDS
+lazy from infctl.view.kinds import Kind
 
 WORDS = os.path.join(os.path.dirname(__file__), "help", "words.json")
 FILES = ":files"
 _CLUSTER_FLAGS = ("--endpoints", "--context", "--cluster")
 
 Offer = tuple[str, str]
+type Node = dict[str, Any]
+type Names = Callable[[str, dict[str, str]], Iterable[str]]  # (kind, cluster selection flags) -> names
 
 
 def answer(argv: list[str]) -> str:
@@ -89,8 +89,6 @@ def _complete_value(
     if isinstance(source, list):
         return [(word, "") for word in source]
     if source == "contexts":
-        from infctl.config.context import load_contexts
-
         config = load_contexts()
         return [(name, f"cluster {context.cluster}") for name, context in sorted(config.contexts.items())]
     if source == "files":
@@ -119,9 +117,6 @@ def _complete_object(
     current: str, arguments: list[str], cluster_flags: dict[str, str], list_names: Names
 ) -> list[Offer]:
     """Complete a kind and then its names, or KIND/NAME addresses once one has been used."""
-    from infctl.view.kinds import WORDS as KINDS
-    from infctl.view.kinds import Kind
-
     if "/" in current or any("/" in word for word in arguments):
         return [
             (word, text)
@@ -137,9 +132,6 @@ def _complete_object(
 
 
 def _complete_address(current: str, cluster_flags: dict[str, str], list_names: Names) -> list[Offer]:
-    from infctl.view.kinds import WORDS as KINDS
-    from infctl.view.kinds import Kind
-
     word, slash, _ = current.partition("/")
     if not slash:
         return [(f"{kind.value}/", "") for kind in Kind if kind is not Kind.EVENT]
@@ -165,6 +157,4 @@ def _rejoin_options(words: list[str]) -> list[str]:
 
 
 def _fetch_names(kind: str, cluster_flags: dict[str, str]) -> Iterable[str]:
-    from infctl.client.names import known_names
-
     return known_names(kind, *(cluster_flags.get(flag, "") for flag in _CLUSTER_FLAGS))

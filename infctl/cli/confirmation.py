@@ -12,15 +12,12 @@ import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING
 
 import typer
 
 from infctl.cli import io
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.connect import ClusterTarget
+lazy from infctl.client.connect import ClusterTarget
 
 
 class Risk(IntEnum):

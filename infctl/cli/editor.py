@@ -7,13 +7,13 @@ import subprocess
 import tempfile
 from typing import Any
 
+lazy import yaml
+
 from infctl.domain.errors import InfctlError, UsageError
 
 
 def edit_document(document: dict[str, Any], prefix: str) -> str:
     """Let the user edit `document` as YAML and return the path of the private temp file. Raises InfctlError."""
-    import yaml
-
     editor_argv = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     handle, path = tempfile.mkstemp(prefix=prefix, suffix=".yaml")
     with os.fdopen(handle, "w", encoding="utf-8") as file:

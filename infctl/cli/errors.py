@@ -1,6 +1,7 @@
 """Exit codes and error formatting. The codes are a stable interface, listed in docs/reference/exit-codes.md."""
 
 import json
+import os
 import traceback
 from typing import Final
 
@@ -47,8 +48,6 @@ def show(message: str, reason: str, hint: str, exit_code: int, *, as_json: bool)
 
 def show_bug(error: BaseException, *, as_json: bool) -> None:
     """Report an unexpected exception with its last frame; with INFCTL_TRACEBACK, also the full traceback."""
-    import os
-
     if os.environ.get("INFCTL_TRACEBACK"):
         io.err("".join(traceback.format_exception(error)).rstrip())
     frames = traceback.extract_tb(error.__traceback__)

@@ -6,12 +6,9 @@ carries information by itself.
 
 import os
 import sys
+lazy from typing import TextIO
 
 from infctl.view.printable import printable as printable
-
-TYPE_CHECKING = False  # importing typing would add 4 ms to every start
-if TYPE_CHECKING:
-    from typing import TextIO
 
 NO_INPUT = "INFCTL_NO_INPUT"
 _CODES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}

@@ -1,14 +1,14 @@
 """Options shared by several commands."""
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.connect import ClusterTarget
+lazy from infctl.client.connect import ClusterTarget, find_cluster, is_update_due
+lazy from infctl.client.hosts.follow_controls import follow_controls
+lazy from infctl.client.hosts.login import update_endpoints
 
 
 class Output(StrEnum):
@@ -40,18 +40,12 @@ class ClusterFlags:
 
     def resolve(self) -> ClusterTarget:
         """Find the cluster. Raises UsageError or ConfigError."""
-        from infctl.client.connect import find_cluster, is_update_due
-
         target = find_cluster(self.endpoints, self.context, self.cluster)
         if (folder := target.login_folder) is None:
             return target
         if is_update_due(folder):
-            from infctl.client.hosts.login import update_endpoints
-
             update_endpoints(folder)
             target = find_cluster(self.endpoints, self.context, self.cluster)
-        from infctl.client.hosts.follow_controls import follow_controls
-
         return follow_controls(target, folder)
 
 

@@ -2,21 +2,18 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from infctl.cli import io
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.client.ops.apply import ApplyResult
-    from infctl.client.ops.specs import Spec
+lazy from infctl.client.ops.apply import ApplyResult
+lazy from infctl.client.ops.diff import TakesEffect
+lazy from infctl.client.ops.specs import Spec, to_specs
+lazy from infctl.config.documents.load import read_documents
+lazy from infctl.config.validation.yaml_source import read_file, read_text
 
 
 def read_specs(files: list[str]) -> list[Spec]:
     """Return the specs of all documents, pools first. Raises UsageError, or ConfigError listing every problem."""
-    from infctl.cli import io
-    from infctl.client.ops.specs import to_specs
-    from infctl.config.documents.load import read_documents
-
     documents, notes = read_documents(read_sources(files))
     specs = to_specs(documents)
     if not specs:
@@ -28,9 +25,6 @@ def read_specs(files: list[str]) -> list[Spec]:
 
 def note_rollout(applied: ApplyResult, *, done: bool) -> None:
     """Say what a pool's change does, or would do, to its running groups."""
-    from infctl.cli import io
-    from infctl.client.ops.diff import TakesEffect
-
     will = "will" if done else "would"
     pool = applied.address
     for role in applied.removed:
@@ -42,8 +36,6 @@ def note_rollout(applied: ApplyResult, *, done: bool) -> None:
 
 def read_sources(files: list[str]) -> list[tuple[str, str]]:
     """Return (name, text) of each file, expanding directories to *.yaml and *.yml. Raises ConfigError, UsageError."""
-    from infctl.config.validation.yaml_source import read_file, read_text
-
     sources: list[tuple[str, str]] = []
     for name in files:
         if name == "-":

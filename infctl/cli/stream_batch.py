@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from infctl.cli import io
 from infctl.cli.output.data import print_json
@@ -17,12 +16,10 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.view.kinds import WORDS, Kind
 from infctl.view.streams.filter import StreamFilter, states_of
 from infctl.view.streams.outcomes import as_documents
-
-if TYPE_CHECKING:
-    from infctl.ports.store import Store
-    from infctl.store.keys import Keys
-    from infctl.store.records.cluster import StreamRecord
-    from infctl.view.state.snapshot import Snapshot
+lazy from infctl.ports.store import Store
+lazy from infctl.store.keys import Keys
+lazy from infctl.store.records.cluster import StreamRecord
+lazy from infctl.view.state.snapshot import Snapshot
 
 PROGRESS_INTERVAL_S = 5.0
 _ERRORS = {1: (InfctlError, "Failed"), 4: (DeadlineExceeded, "DeadlineExceeded"), 6: (Conflict, "Refused"),

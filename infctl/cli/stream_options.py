@@ -1,13 +1,12 @@
 """Stream filter options shared by `streams ls`, `migrate` and `cancel`."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.view.streams.filter import StreamFilter
+lazy from infctl.cli.progress import parse_duration
+lazy from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
 
 GroupFilter = Annotated[str, typer.Option("--group", metavar="GROUP,...", help="Only streams on these groups.")]
 NodeFilter = Annotated[str, typer.Option("--node", metavar="NODE", help="Only streams on groups of this node.")]
@@ -38,9 +37,6 @@ def build_stream_filter(
     names: frozenset[str] = frozenset(),
 ) -> StreamFilter:
     """Build a stream filter from option values. Raises UsageError."""
-    from infctl.cli.progress import parse_duration
-    from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
-
     return StreamFilter(
         names=names,
         groups=_parse_names(group, "--group"),

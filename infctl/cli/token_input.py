@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from infctl.domain.errors import UsageError
+lazy from infctl.config.validation.yaml_source import read_file
 
 TokenArgument = Annotated[str, typer.Argument(metavar="[TOKEN]", show_default=False)]
 Control = Annotated[
@@ -19,8 +20,6 @@ TokenFile = Annotated[
 
 def read_token(token: str, file: str) -> str:
     """Raises UsageError or ConfigError."""
-    from infctl.config.validation.yaml_source import read_file
-
     if bool(token) == bool(file):
         raise UsageError("pass either a token or --token-file", hint="make one with infctl cluster token new")
     if "-" in (token, file):

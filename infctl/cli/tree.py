@@ -10,6 +10,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from infctl.cli import io
 from infctl.cli.options import ClusterFlags
+lazy from infctl.view.kinds import nearest
 
 SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
@@ -40,8 +41,6 @@ class LazyGroup(TyperGroup):
         return self.commands.get(cmd_name)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        from infctl.view.kinds import nearest
-
         word = args[0]
         if word not in self._entries and not word.startswith("-"):
             suggestion = self._synonyms.get(word) or nearest(word, list(self._entries))

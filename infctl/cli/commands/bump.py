@@ -13,6 +13,8 @@ from infctl.cli.progress import print_progress
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
+from infctl.client.ops.bump import bump as bump_launch
+from infctl.client.ops.bump import read_launch
 from infctl.client.ops.intents import find_unresponsive
 from infctl.client.query.wait import wait_for
 from infctl.client.state.read import read_prefixes
@@ -66,8 +68,6 @@ async def _bump(
     wait: bool,
     dry_run: bool,
 ) -> None:
-    from infctl.client.ops.bump import bump, read_launch
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         launches = {target: await read_launch(store, keys, target.removeprefix("group/")) for target in targets}
@@ -86,7 +86,7 @@ async def _bump(
 
         async def bump_group(target: str) -> None:
             spec = launches[target].spec
-            generation = await bump(store, keys, launches[target], fence_only=fence_only, reason=reason)
+            generation = await bump_launch(store, keys, launches[target], fence_only=fence_only, reason=reason)
             io.out(f"{target} {'fenced' if fence_only else 'bumped'} (generation {generation})")
             io.flush()
             if spec.node not in unresponsive:

@@ -4,6 +4,7 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -82,8 +83,6 @@ def command() -> Any:
 
 
 def completion(shell: Annotated[str, typer.Argument(metavar="bash|zsh|fish", show_default=False)]) -> None:
-    from infctl.cli import io
-
     if shell not in SCRIPTS:
         raise UsageError(f"unsupported shell {shell!r}", hint=f"one of: {', '.join(SCRIPTS)}")
     io.out(SCRIPTS[shell], end="")

@@ -1,18 +1,20 @@
 """`infctl config`: list and switch contexts. Never contacts a cluster."""
 
-from typing import TYPE_CHECKING, Annotated, Any
+import os
+from typing import Annotated, Any
+lazy from pathlib import Path
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import NoHeaders, check_output
 from infctl.cli.tree import LazyGroup, leaf
-from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from infctl.config.context import Contexts
-    from infctl.ports.tls import TlsFiles
+from infctl.domain.errors import NotFound, UsageError
+lazy from infctl.cli.output.data import print_json, print_yaml
+lazy from infctl.cli.output.table import print_cells
+lazy from infctl.client.connect import find_cluster
+lazy from infctl.config.context import Contexts, load_contexts, text_of, unknown_context, use_context
+lazy from infctl.ports.tls import TlsFiles
 
 HELP = "List and switch cluster contexts."
 
@@ -70,9 +72,6 @@ def get_contexts(
     ] = "table",
     no_headers: NoHeaders = False,
 ) -> None:
-    from infctl.cli import io
-    from infctl.config.context import load_contexts
-
     config = load_contexts()
     listing = {
         "apiVersion": "infctl/v1",
@@ -89,8 +88,6 @@ def get_contexts(
     if not config.contexts:
         io.err(f"no contexts in {config.path}; infctl dev up creates one")
         return
-    from infctl.cli.output.table import print_cells
-
     rows = [["*" if name == config.current else "", name, context.cluster, ",".join(context.endpoints) or "-"]
             for name, context in sorted(config.contexts.items())]  # fmt: skip
     print_cells(["CURRENT", "NAME", "CLUSTER", "ENDPOINTS"], rows, headers=not no_headers)
@@ -98,12 +95,6 @@ def get_contexts(
 
 
 def current() -> None:
-    import os
-
-    from infctl.cli import io
-    from infctl.config.context import load_contexts, unknown_context
-    from infctl.domain.errors import NotFound
-
     config = load_contexts()
     name = os.environ.get("INFCTL_CONTEXT", "") or config.default
     if not name:
@@ -116,9 +107,6 @@ def current() -> None:
 
 
 def use(name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)]) -> None:
-    from infctl.cli import io
-    from infctl.config.context import load_contexts, use_context
-
     changed = use_context(name)
     config = load_contexts()
     context = config.contexts[name]
@@ -130,10 +118,6 @@ def use(name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)]
 def view(
     output: Annotated[str, typer.Option("-o", "--output", metavar="toml|json|yaml", help="Output format.")] = "toml",
 ) -> None:
-    from infctl.cli import io
-    from infctl.client.connect import find_cluster
-    from infctl.config.context import load_contexts, text_of
-
     config = load_contexts()
     try:
         cluster_target = find_cluster()
@@ -206,8 +190,6 @@ def _path(file: Path | None) -> str | None:
 def _print_if_structured(output: str, document: dict[str, Any], text_formats: tuple[str, ...]) -> bool:
     """Print `document` if `output` is json or yaml, and return whether it did. Raises UsageError."""
     if output in ("json", "yaml"):
-        from infctl.cli.output.data import print_json, print_yaml
-
         (print_json if output == "json" else print_yaml)(document)
         return True
     check_output(output, *text_formats, "json", "yaml")
@@ -216,10 +198,6 @@ def _print_if_structured(output: str, document: dict[str, Any], text_formats: tu
 
 def _note_overrides(config: Contexts) -> None:
     """Print a note if the environment overrides the file's current context."""
-    import os
-
-    from infctl.cli import io
-
     if (name := os.environ.get("INFCTL_CONTEXT", "")) and name != config.current:
         io.err(f"note: INFCTL_CONTEXT={name} overrides the file")
     elif not name and (endpoints := os.environ.get("INFCTL_ENDPOINTS", "")):

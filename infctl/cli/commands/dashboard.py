@@ -1,17 +1,22 @@
 """`infctl dashboard`: the interactive terminal dashboard."""
 
+import gc
+import sys
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import asyncio
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
-from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from infctl.tui.app import Dashboard
+from infctl.domain.errors import StoreUnavailable, UsageError
+lazy from infctl.client.connect import ClusterTarget
+lazy from infctl.tui.app import Dashboard, Settings
+lazy from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
+lazy from infctl.view.kinds import nearest
 
 HELP = """Watch and manage nodes, groups, GPUs, streams, gateways, events and logs in the terminal.
 
@@ -47,23 +52,13 @@ def dashboard(
     light: Annotated[bool, typer.Option("--light", help="Use colours for a light background.")] = False,
 ) -> None:
     if view not in VIEWS:
-        from infctl.view.kinds import nearest
-
         suggestion = nearest(view, list(VIEWS))
         hint = f"did you mean {suggestion}?" if suggestion else f"one of: {', '.join(VIEWS)}"
         raise UsageError(f"unknown view {view!r}", hint=hint)
     if record and replay:
         raise UsageError("--record cannot be combined with --replay")
 
-    import sys
-
-    from infctl.cli import io
-
     once = once or not all(io.is_tty(stream) for stream in (sys.stdin, sys.stdout, sys.stderr))
-    from infctl.client.connect import ClusterTarget
-    from infctl.tui.app import Dashboard, Settings
-    from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
-
     cluster_target: ClusterTarget | None = None
     feed: Feed
     if replay:
@@ -91,18 +86,12 @@ def dashboard(
 
 def _freeze_heap() -> None:
     """Exclude the loaded snapshot from garbage collection, whose repeated scans would delay key presses."""
-    import gc
-
     gc.freeze()
     gc.set_threshold(50_000, 2000, 100)
 
 
 def _run(app: Dashboard, *, once: bool) -> None:
     """Run the dashboard and re-raise any error from its feed."""
-    import gc
-
-    from infctl.cli import io
-
     gc.set_threshold(1_000_000)  # the initial load creates hundreds of thousands of long-lived records
     if not once:
         app.run()
@@ -115,7 +104,6 @@ def _run(app: Dashboard, *, once: bool) -> None:
         if app.return_code:
             raise typer.Exit(app.return_code)
         return
-    import asyncio
 
     async def render_once() -> str | None:
         width = io.width(DEFAULT_SIZE[0])
@@ -125,8 +113,6 @@ def _run(app: Dashboard, *, once: bool) -> None:
     try:
         text = asyncio.run(render_once())
     except TimeoutError:
-        from infctl.domain.errors import StoreUnavailable
-
         outage = app.last_update.away if app.last_update else ""
         raise StoreUnavailable(
             f"etcd did not respond within {ONCE_TIMEOUT_S:g} s{f': {outage}' if outage else ''}"

@@ -14,6 +14,8 @@ from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.ops import identities
+lazy from infctl.client.ops.delete import check, delete_verdict, find_verdict, forecast_delete, read_object
+lazy from infctl.client.ops.delete import delete as delete_object
 
 HELP = """Delete a group, pool, node, user or verdict. Confirm by typing its name or passing --confirm.
 
@@ -55,8 +57,6 @@ def delete(
 async def _delete(
     target: str, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags, *, force: bool, dry_run: bool
 ) -> None:
-    from infctl.client.ops.delete import check, delete, delete_verdict, find_verdict, forecast_delete, read_object
-
     cluster_target = cluster_flags.resolve()
     kind = target.partition("/")[0]
     async with open_cluster(cluster_target) as (store, keys):
@@ -84,7 +84,7 @@ async def _delete(
                 io.err(f"note: the controller will drain and remove the groups of {target} ({found.replicas} now)")
             streams = f"{found.streams} running stream{'' if found.streams == 1 else 's'}"
             question = f"Delete {target}, with {streams}?" if found.serves else f"Delete {target}?"
-            remove = partial(delete, store, keys, found, force=force)
+            remove = partial(delete_object, store, keys, found, force=force)
         if kind in ("group", "pool", "node"):
             warn_downtime(await forecast_delete(store, keys, target))
         if not dry_run:

@@ -4,9 +4,13 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
-from infctl.view.kinds import Kind, nearest
+from infctl.view.kinds import WORDS, Kind, nearest
+lazy from infctl.cli.errors import exit_code_table
+lazy from infctl.cli.man import man_page
+lazy from infctl.cli.pages import page
 
 HELP = """Show help on a command or a topic: exit-codes, contexts, kinds, changes, variables.
 
@@ -74,10 +78,6 @@ def command() -> Any:
 def topic(
     words: Annotated[list[str] | None, typer.Argument(metavar="[TOPIC | COMMAND...]", show_default=False)] = None,
 ) -> None:
-    from infctl.cli import io
-    from infctl.cli.errors import exit_code_table
-    from infctl.cli.pages import page
-
     name = " ".join(words or [])
     if name == "exit-codes":
         io.out("Exit codes of infctl:\n")
@@ -89,13 +89,9 @@ def topic(
     elif name == "variables":
         io.out(_VARIABLES)
     elif name == "man":
-        from infctl.cli.man import man_page
-
         topics = {"CHANGES": _CHANGES, "CONTEXTS": _CONTEXTS, "ENVIRONMENT": _VARIABLES}
         io.out(man_page({**topics, "EXIT STATUS": exit_code_table()}), end="")
     elif name == "kinds":
-        from infctl.view.kinds import WORDS
-
         for kind in Kind:
             io.out(f"{kind.plural:<12}{', '.join(sorted(w for w, k in WORDS.items() if k is kind))}")
     elif name == "":

@@ -19,7 +19,8 @@ from infctl.domain.errors import NotFound, UsageError
 from infctl.view.documents.build import as_list
 from infctl.view.explain.wait_condition import exists
 from infctl.view.kinds import Kind
-from infctl.view.reports.capacity import COLUMNS, Loss
+from infctl.view.reports.capacity import COLUMNS, Loss, each_loss, worst_first
+from infctl.view.reports.capacity import plan as plan_losses
 from infctl.view.state.labels import labels_of, nodes_with
 from infctl.view.state.nodes import groups_on
 from infctl.view.state.snapshot import Snapshot
@@ -85,14 +86,12 @@ async def _plan(
     cluster_flags: ClusterFlags,
 ) -> int:
     """Print the plan and return the exit code."""
-    from infctl.view.reports.capacity import each_loss, plan, worst_first
-
     prefixes = ("nodes", "pools", "groups", "endpoints", "gateways", "streams")
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         while True:
             snapshot = await read_prefixes(store, keys, prefixes)
             losses = [_resolve_loss(snapshot, targets)] if targets else list(each_loss(snapshot, each_label))
-            documents = worst_first(plan(snapshot, losses, within))
+            documents = worst_first(plan_losses(snapshot, losses, within))
             _show(documents, snapshot.revision, output, watch=watch, headers=headers)
             io.flush()
             if not watch:

@@ -33,12 +33,14 @@ from infctl.client.query.streams import fetch_details, follow
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
 from infctl.view.describe.context import PageContext
-from infctl.view.documents.build import Doc
+from infctl.view.documents.build import Doc, as_document, as_list, stream_view
 from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
 from infctl.view.models.resources import API_VERSION
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.filter import StreamFilter
+lazy from infctl.view.streams.report import as_document as details_document
+lazy from infctl.view.streams.report import page_of
 
 HELP = """List, inspect, follow and replay streams.
 
@@ -144,8 +146,6 @@ async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, 
 async def _ls(
     stream_filter: StreamFilter, sort_by: str, output: Output, no_headers: bool, cluster_flags: ClusterFlags
 ) -> None:
-    from infctl.view.documents.build import as_document, as_list, stream_view
-
     gc.disable()  # as in `get`
     cluster_target = cluster_flags.resolve()
     now = datetime.now().astimezone()
@@ -180,8 +180,6 @@ def show(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False, output
 
 
 async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFlags) -> None:
-    from infctl.view.streams.report import as_document, page_of
-
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         choices = await fetch_details(store, keys, cluster_target, stream, content=tokens)
@@ -190,7 +188,7 @@ async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFl
         if details.error is not None:
             io.err(io.printable(f"note: showing data from etcd only: {details.error.message}"))
     if output != "text":
-        items = [as_document(details.record, details.info) for details in choices]
+        items = [details_document(details.record, details.info) for details in choices]
         listing = {
             "apiVersion": API_VERSION,
             "kind": "StreamReportList",

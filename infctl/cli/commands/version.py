@@ -1,12 +1,16 @@
 """`infctl version`. `cli.entry` answers the plain forms itself, before this module is imported."""
 
 from typing import Annotated, Any
+lazy import platform
 
 import typer
 
+from infctl import __version__
+from infctl.cli import io
 from infctl.cli.options import TextFormat
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
+lazy from infctl.cli.output.data import print_json, print_yaml
 
 HELP = """Print the infctl version.
 
@@ -26,12 +30,7 @@ def version(
     output: TextFormat = "text",
     short: Annotated[bool, typer.Option("--short", help="Print only the version number.")] = False,
 ) -> None:
-    from infctl import __version__
-    from infctl.cli import io
-
     if output in ("json", "yaml"):
-        from infctl.cli.output.data import print_json, print_yaml
-
         (print_json if output == "json" else print_yaml)(document())
     elif output in ("text", "table"):
         io.out(__version__ if short else f"infctl {__version__}")
@@ -40,10 +39,6 @@ def version(
 
 
 def document() -> dict[str, Any]:
-    import platform
-
-    from infctl import __version__
-
     return {
         "apiVersion": "infctl/v1",
         "kind": "Version",

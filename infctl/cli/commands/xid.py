@@ -1,18 +1,23 @@
 """`infctl xid`: explain NVIDIA driver error codes. Needs neither a cluster nor a GPU."""
 
-from typing import TYPE_CHECKING, Annotated, Any
+import sys
+from contextlib import AbstractContextManager, nullcontext
+from typing import Annotated, Any, BinaryIO
+lazy import json
 
 import typer
 
+from infctl.cli import io
 from infctl.cli.options import TableFormat, check_output
 from infctl.cli.tree import LazyGroup, leaf
-from infctl.domain.errors import UsageError
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-    from typing import BinaryIO
-
-    from infctl.client.diagnose.xid_log import LogEntry, Summary, SummaryRow
+from infctl.domain.errors import NotFound, PermissionDenied, UsageError
+lazy from infctl.adapters.saved_kernel_log import SavedKernelLog
+lazy from infctl.cli.output.data import print_json, print_yaml
+lazy from infctl.cli.output.table import print_cells
+lazy from infctl.client.diagnose.xid import explain as look_up
+lazy from infctl.client.diagnose.xid_log import LogEntry, Summary, SummaryRow, read_log
+lazy from infctl.view.gpu.xid import line_document, xid_document
+lazy from infctl.view.wrap import hang
 
 HELP = "Explain NVIDIA driver error codes (Xid, SXid)."
 
@@ -62,16 +67,11 @@ def explain(
     output: TableFormat = "table",
 ) -> None:
     check_output(output, "table", "json", "yaml")
-    from infctl.client.diagnose.xid import explain as look_up
-    from infctl.view.gpu.xid import xid_document
-
     catalogue, meaning = look_up(number, sxid=sxid)
     document = xid_document(catalogue, meaning)
     if output == "table":
         _print_explanation(document)
         return
-    from infctl.cli.output.data import print_json, print_yaml
-
     (print_json if output == "json" else print_yaml)(document)
 
 
@@ -80,10 +80,6 @@ def parse(
     output: Annotated[str, typer.Option("-o", "--output", metavar="table|json", help="Output format.")] = "table",
 ) -> None:
     check_output(output, "table", "json")
-    from infctl.adapters.saved_kernel_log import SavedKernelLog
-    from infctl.cli import io
-    from infctl.client.diagnose.xid_log import Summary, read_log
-
     summary = Summary()
     name = "the input" if file == "-" else file
     try:
@@ -108,12 +104,6 @@ def parse(
 
 def _open(file: str) -> AbstractContextManager[BinaryIO]:
     """Open the log. Raises UsageError if stdin is a terminal, or a typed error if the file is unreadable."""
-    import sys
-    from contextlib import nullcontext
-
-    from infctl.cli import io
-    from infctl.domain.errors import NotFound, PermissionDenied
-
     if file == "-":
         if io.is_tty(sys.stdin):
             raise UsageError("no log to read: pass a file or pipe one in", hint="dmesg | infctl xid parse")
@@ -132,19 +122,11 @@ def _open(file: str) -> AbstractContextManager[BinaryIO]:
 
 def _print_line(entry: LogEntry) -> None:
     """Print one document and flush it, because the log may still be growing."""
-    import json
-
-    from infctl.cli import io
-    from infctl.view.gpu.xid import line_document
-
     io.out(json.dumps(line_document(entry.number, entry.time, entry.line, entry.meaning), ensure_ascii=False))
     io.flush()
 
 
 def _print_explanation(document: dict[str, Any]) -> None:
-    from infctl.cli import io
-    from infctl.view.wrap import hang
-
     io.out(io.paint(f"{'SXid' if document['switch'] else 'Xid'} {document['number']}: {document['name']}", "bold"))
     driver = "its recovery action takes precedence; the class above applies if it reports none"
     facts = [
@@ -160,8 +142,6 @@ def _print_explanation(document: dict[str, Any]) -> None:
             for line in hang(f"  {label:<11} ", text, " " * 14, io.width()):
                 io.out(line)
     if document["nvlinkEvents"]:
-        from infctl.cli.output.table import print_cells
-
         io.out()
         rows = [
             [
@@ -190,9 +170,6 @@ _CLASSES = {
 
 
 def _print_summary(summary: Summary) -> None:
-    from infctl.cli import io
-    from infctl.cli.output.table import print_cells
-
     rows = list(summary.rows.values())
     timed = any(row.first.time for row in rows)
     titles = [*(["FIRST"] if timed else []), "GPU", "XID", "CLASS", "COUNT", "PID", "WHAT IT MEANS"]

@@ -5,6 +5,9 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+lazy import msgspec
+lazy import yaml
+
 from infctl.cli import io
 from infctl.view.kinds import Kind
 
@@ -14,23 +17,17 @@ def print_json(document: Any) -> None:
     if "msgspec" not in sys.modules:
         io.out(json.dumps(document, indent=2, ensure_ascii=False))
         return
-    import msgspec
-
     io.out(msgspec.json.format(msgspec.json.encode(document), indent=2).decode(), end="")
     io.out()
 
 
 def print_lines(documents: Iterable[Any]) -> None:
     """Print one JSON document per line."""
-    import msgspec
-
     for document in documents:
         io.out(msgspec.json.encode(document).decode())
 
 
 def print_yaml(document: Any) -> None:
-    import yaml
-
     io.out(yaml.safe_dump(document, sort_keys=False, allow_unicode=True, default_flow_style=False), end="")
 
 
