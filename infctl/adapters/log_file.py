@@ -25,10 +25,10 @@ _UNSUPPORTED_FORMATS = {
     (0, b"\x89PNG"): ("a PNG image", "save the log as text"),
     (0, b"\xff\xd8\xff"): ("a JPEG image", "save the log as text"),
 }
-# terminal escapes, also as `cat -v`, rsyslog and the clipboard spell them; invisible characters
+# terminal escapes, also as `cat -v`, rsyslog and the clipboard spell them; invisible characters; UTF-16's mark
 _INVISIBLE = re.compile(
     r"(?:\x1b|\^\[|#033|\u241b)(?:\[[0-9;:?]{0,32}[A-Za-z]|\([AB0])|\x1b\][^\x07\x1b]{0,256}(?:\x07|\x1b\\)"
-    r"|[\xad\u200b-\u200f\u2060\ufeff]"
+    r"|[\xad\u200b-\u200f\u2060\ufeff]|^\ufffd{2}"
 )
 
 
@@ -59,7 +59,7 @@ def _find_compression(head: bytes) -> str:
 
 
 def _decode_lines(stream: Any) -> Iterator[str]:
-    """Read the stream as UTF-8, with a space for each broken byte and each no-break space.
+    """Read the stream as UTF-8, with U+FFFD for each broken byte.
 
     The driver writes ASCII, and ASCII in UTF-16 is the same bytes between NULs. So its messages survive in any common
     encoding, even in a log that mixes several.
@@ -68,6 +68,5 @@ def _decode_lines(stream: Any) -> Iterator[str]:
     overlap = ""
     while part := text.readline(_MAX_LINE):
         visible = _INVISIBLE.sub("", (overlap + part).replace("\0", ""))
-        visible = visible.replace("\ufffd", " ").replace("\xa0", " ")
         overlap = "" if part.endswith("\n") else part[-_OVERLAP:]
         yield from visible.rstrip("\r\n").split("\r")

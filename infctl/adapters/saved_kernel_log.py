@@ -21,6 +21,7 @@ _START = re.compile(
 )
 _FAULT = re.compile(r"(?i:NVRM.{0,24}\bXid\b|\bS?Xid\b.{0,12}PCI|fallen.{1,8}off.{1,8}the)|\bS?Xid\W{1,3}[0-9]")
 _BINARY = re.compile(r"[\x01-\x06\x10-\x1a\x1c-\x1f]")
+_SPACE = re.compile("[\xa0\ufffd]")  # a no-break space is a broken byte in every encoding but UTF-8
 _TEXT = re.compile(r"[A-Za-z]{2}[:,]?\s{1,8}[A-Za-z0-9(]")
 _DENIED = re.compile(r"dmesg: .{0,40}failed|not seeing messages from|No journal files were")
 
@@ -51,7 +52,7 @@ class SavedKernelLog:
         for raw in self._lines:
             self.number += 1
             self.empty = self.empty and raw.strip() in ("", "-- No entries --")
-            text = self.text = html.unescape(_from_json(raw) if raw.lstrip().startswith("{") else raw)
+            text = self.text = _SPACE.sub(" ", html.unescape(_from_json(raw) if raw.startswith("{") else raw))
             self._has_text = self._has_text or bool(_TEXT.search(text))
             if not text.isprintable() and len(_BINARY.findall(text)) > 3:
                 self._note_problem("is binary data, perhaps a compressed log that was appended")
