@@ -2,7 +2,6 @@
 
 import tempfile
 import time
-import warnings
 from pathlib import Path
 
 import pytest
@@ -49,7 +48,6 @@ def _simulate(items: list) -> list[list[pytest.TestReport]]:
     def run() -> list[list[dict]]:
         config.pluginmanager.unregister(name="capturemanager")  # it would replace every process's sys.stdout
         config._tmp_path_factory._basetemp = Path(folder)  # all simulations log the same times
-        warnings.simplefilter("ignore")  # as in the programs that now share this interpreter
         return list(map(run_test, items, [*items[1:], first.session], strict=True))  # the session's fixtures stay
 
     def restore(data: dict) -> pytest.TestReport:

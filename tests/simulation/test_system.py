@@ -120,3 +120,10 @@ def test_real_wait_ends_the_simulation_with_its_stack(monkeypatch):
     monkeypatch.setattr(boot, "STUCK_SECONDS", 5)
     with pytest.raises(boot.SimulationFailed, match=r"Timeout(.|\n)*test_system\.py"):
         boot.simulate(lambda: REAL_SLEEP[0](600))
+
+
+@pytest.mark.simulation
+def test_forgotten_await_in_a_program_fails_the_simulation():
+    command = [sys.executable, "-c", "import asyncio; asyncio.sleep(1)"]
+    with pytest.raises(boot.SimulationFailed, match="coroutine 'sleep' was never awaited"):
+        boot.simulate(lambda: subprocess.call(command))

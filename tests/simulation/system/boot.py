@@ -13,6 +13,7 @@ import sys
 import tempfile
 import traceback
 import types
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,8 @@ _REPLACEMENTS = {
 }
 _KEEP_REAL = (__package__, "_pytest.timing", "posix", "_io")  # the import system uses the last two
 _LATE_IMPORTS = (f"{__package__}.etcd", "infctl_daemon.engine.sim.__main__", "httpcore", "anyio._backends._asyncio")
+# Python hides these in programs too. Any other warning, such as that of a forgotten `await`, fails a simulation.
+_HIDDEN_WARNINGS = (DeprecationWarning, PendingDeprecationWarning, ImportWarning, ResourceWarning)
 _PR_SET_PDEATHSIG = 1
 _real_exit = os._exit
 
@@ -90,6 +93,18 @@ def _install(seed: int, folder: Path) -> None:
     ordering.install()
 
 
+def _run_without_warnings[T](function: Callable[[], T]) -> T:
+    """Raise only afterwards, because programs catch exceptions, and Python drops those of a finalizer."""
+    with warnings.catch_warnings(record=True, action="default") as caught:
+        for category in _HIDDEN_WARNINGS:
+            warnings.simplefilter("ignore", category)
+        result = function()
+    if caught:
+        lines = (warnings.formatwarning(item.message, item.category, item.filename, item.lineno) for item in caught)
+        raise SimulationFailed("".join(lines))
+    return result
+
+
 def simulate[T](function: Callable[[], T], seed: int = 0) -> T:
     """Return the function's result, which must be picklable. Raises SimulationFailed."""
     prepare()
@@ -104,7 +119,7 @@ def simulate[T](function: Callable[[], T], seed: int = 0) -> T:
                 kernel.on_progress.append(watchdog)
                 watchdog()
                 _install(seed, Path(folder))
-                output.write(pickle.dumps(function()))
+                output.write(pickle.dumps(_run_without_warnings(function)))
                 code = 0
             except BaseException:
                 output.write(traceback.format_exc().encode())
