@@ -8,7 +8,8 @@
 
 An agent sends its whole conversation, reads 60 tokens, runs a tool for 2 s on average and appends 50 tokens. Contexts
 begin at 12,000 tokens, and the simulated engines prefill 7,000 a second. Both are a tenth of production's, so the times
-are production's. The two routers run at the same time, each with its own engines and agents.
+are production's. The first 2,000 tokens are a shared system prompt. After 20 steps on average, an agent begins a new
+conversation. The two routers run at the same time, each with its own engines and agents.
 
 `--plot` draws the steps a second through event b as an SVG.
 """
@@ -30,17 +31,19 @@ import aiohttp
 from bench.harness import peers, verdict
 from bench.harness.report import make_report
 from bench.recovery.rate_plot import Line, draw_plot
+from infctl.adapters.free_port import free_ports
 from tests.simulation.agents import Agents
 from tests.simulation.fleets import MODEL, Control, Fleet, Infctl
 from tests.simulation.scenario import REFERENCE_COSTS, Outcome, Scenario, run_scenario
 
 ROUTER = "sglang-router"
-SMALL_CACHE = 290_000
+SMALL_CACHE = 250_000  # 16 contexts fill 70 % of it
 WARM_UP_SECONDS = 70.0  # the first steps of all agents take half of it
 WINDOW_SECONDS = 20.0  # of a rate; about three steps of each agent
 SHORT_LOAD_SECONDS = 20.0  # where the time of a load makes no difference
 CROWDED_SECONDS = 130.0  # before replicas are added; longer than a turn
 EVENT_SECONDS = 185  # a load of 100 s, and the rate a minute after it
+RESTART_EVENT_SECONDS = 240  # a drain and a load, and the shares two minutes after them
 PLOT_WINDOW_SECONDS = 10  # longer than a step, so that waves of steps even out
 
 
@@ -59,6 +62,11 @@ class Router(Control):
         self.callback(peer.stop)
         self.url = f"http://127.0.0.1:{peer.port}"
         self.callback(asyncio.create_task(self._follow_engines()).cancel)
+
+    async def add_engines(self, count: int) -> None:
+        self._ports += free_ports(count)
+        self._start_engines(range(self.replicas, self.replicas + count))
+        self.replicas += count
 
     async def _list_ready(self) -> set[str]:
         ready = set()
@@ -141,7 +149,7 @@ def _make_event(letter: str, marks: Marks) -> Scenario:
         engine_args=(*REFERENCE_COSTS, "--max-total-tokens", str(cache_tokens)),
         load_seconds=100.0 if letter == "b" else SHORT_LOAD_SECONDS,
         warm_up_seconds=WARM_UP_SECONDS,
-        seconds=EVENT_SECONDS,
+        seconds=RESTART_EVENT_SECONDS if letter == "a" else EVENT_SECONDS,
     )
     if letter == "c":
         return replace(scenario, replicas=2, agents=replace(agents, count=36), late_agents=18, seconds=235.0)

@@ -1,6 +1,7 @@
 """The clients of a scenario: each sends its conversation, reads the answer, runs a tool, and comes back with more."""
 
 import asyncio
+import itertools
 import random
 import time
 from collections.abc import Sequence
@@ -12,6 +13,9 @@ import msgspec
 from infctl.sdk.events import Reader
 from tests.soak.timeline import Span
 
+# Of a new conversation's tokens, the system prompt and the tools that all agents have. Above the control's
+# `CACHE_THRESHOLD`, it would send all new conversations to one engine, which would flatter infctl.
+SHARED_SHARE = 1 / 6
 _WORDS = range(300, 600)  # token ids
 _JSON = {"content-type": "application/json"}
 _encode = msgspec.json.Encoder().encode
@@ -21,7 +25,8 @@ _encode = msgspec.json.Encoder().encode
 class Agents:
     """The defaults are a tenth of production's tokens. `timeout` is for silence, as in LangChain.
 
-    The first `shared_tokens` of all contexts are the same. After `max_steps`, an agent begins a new conversation.
+    A conversation begins with `context_tokens`. It ends by chance, after `mean_steps` on average, and the agent
+    begins a new one.
     """
 
     count: int
@@ -31,10 +36,7 @@ class Agents:
     tool_seconds: float = 2.0  # on average
     timeout: float = 120.0
     retry_seconds: float = 1.0
-    max_steps: int = 10**6
-    shared_tokens: int = 0
-    has_sessions: bool = False
-    frequency_penalty: float = 0.0  # a replay then needs a capability
+    mean_steps: int = 20
 
 
 @dataclass
@@ -46,6 +48,7 @@ class Step:
     output: list[int] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     is_complete: bool = False
+    is_first: bool = False  # of its conversation
     prompt_tokens: int = 0
     cached_share: float = 0.0  # of its prompt
 
@@ -62,15 +65,12 @@ class Step:
 async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents: Agents, step: Step) -> str:
     """Try the step once. Return its error, or ""."""
     sampling = {"temperature": 0, "max_new_tokens": agents.output_tokens, "ignore_eos": True}
-    if agents.frequency_penalty:
-        sampling["frequency_penalty"] = agents.frequency_penalty
     body = {"input_ids": prompt, "sampling_params": sampling, "stream": True}
-    headers = {"x-infctl-session": str(step.agent)} if agents.has_sessions else {}
     reader = Reader()
     try:
         async with (
             asyncio.timeout(agents.timeout) as silence,
-            http.post(f"{url}/generate", data=_encode(body), headers=headers | _JSON) as response,
+            http.post(f"{url}/generate", data=_encode(body), headers=_JSON) as response,
         ):
             if not response.ok:
                 return str(response.status)
@@ -97,15 +97,17 @@ async def run_agent(
 ) -> None:
     """Append each step to `steps` as it begins. The steps go to the gateways in turn."""
     rng = random.Random(number)
-    shared = random.Random("shared").choices(_WORDS, k=agents.shared_tokens)
-    while True:
-        context = shared + rng.choices(_WORDS, k=agents.context_tokens - len(shared))
-        for turn in range(number, number + agents.max_steps):
-            await asyncio.sleep(rng.uniform(0, 2 * agents.tool_seconds))
-            step = Step(number, prompt_tokens=len(context))
-            steps.append(step)
-            while error := await send(http, urls[turn % len(urls)], context, agents, step):
-                step.errors.append(error)
-                await asyncio.sleep(agents.retry_seconds)
-            step.is_complete = True
-            context += step.output + rng.choices(_WORDS, k=agents.tool_tokens)
+    system_prompt = random.Random("shared").choices(_WORDS, k=int(SHARED_SHARE * agents.context_tokens))
+    is_first = True
+    for turn in itertools.count(number):
+        if is_first:
+            context = system_prompt + rng.choices(_WORDS, k=agents.context_tokens - len(system_prompt))
+        await asyncio.sleep(rng.uniform(0, 2 * agents.tool_seconds))
+        step = Step(number, prompt_tokens=len(context), is_first=is_first)
+        steps.append(step)
+        while error := await send(http, urls[turn % len(urls)], context, agents, step):
+            step.errors.append(error)
+            await asyncio.sleep(agents.retry_seconds)
+        step.is_complete = True
+        context += step.output + rng.choices(_WORDS, k=agents.tool_tokens)
+        is_first = rng.random() < 1 / agents.mean_steps

@@ -1,29 +1,30 @@
 """The control's plain balancer: `python -m tests.simulation.balancer PORT ENGINE_URL...`.
 
-It keeps a conversation on its engine, and gives a new one to the engine that has the fewest. It avoids engines that
-refuse a connection or fail their health check, and replays nothing.
+It routes as sglang-router does. It drops engines that refuse a connection or fail their health check, and replays
+nothing.
 """
 
 import asyncio
 import itertools
-import json
 import sys
 from collections import Counter
 
 import aiohttp
+import msgspec
 from aiohttp import web
 
 from infctl.domain.ids import stream_id
+from tests.simulation.cache_aware import CacheAware
 
 HEALTH_SECONDS = 1.0  # between checks, and for each; quicker than usual, which favours the control
-KEY_TOKENS = 32  # that tell conversations apart
 
 
 class Balancer:
     def __init__(self, http: aiohttp.ClientSession) -> None:
         self._http = http
         self._healthy: set[str] = set()
-        self._homes: dict[tuple[int, ...], str] = {}
+        self._in_flight: Counter[str] = Counter()
+        self._policy = CacheAware()
         self._numbers = itertools.count()
 
     async def watch(self, engine: str) -> None:
@@ -32,24 +33,29 @@ class Balancer:
                 async with asyncio.timeout(HEALTH_SECONDS), self._http.get(f"{engine}/ready", raise_for_status=True):
                     self._healthy.add(engine)
             except aiohttp.ClientError, TimeoutError:
-                self._healthy.discard(engine)
+                self._drop(engine)
             await asyncio.sleep(HEALTH_SECONDS)
+
+    def _drop(self, engine: str) -> None:
+        self._healthy.discard(engine)
+        self._policy.forget(engine)
 
     async def status(self, _: web.Request) -> web.Response:
         return web.json_response({"routable": sorted(self._healthy)})
 
     async def generate(self, request: web.Request) -> web.StreamResponse:
         body = await request.read()
-        conversation = tuple(json.loads(body)["input_ids"][:KEY_TOKENS])
+        prompt = msgspec.json.decode(body)["input_ids"]
         while self._healthy:
-            if self._homes.get(conversation) not in self._healthy:
-                residents = Counter(self._homes.values())
-                self._homes[conversation] = min(sorted(self._healthy), key=residents.__getitem__)
-            engine = self._homes[conversation]
+            loads = {engine: self._in_flight[engine] for engine in sorted(self._healthy)}
+            engine = self._policy.route(prompt, loads)
+            self._in_flight[engine] += 1
             try:
                 return await self._relay(request, engine, body)
             except aiohttp.ClientConnectorError:
-                self._healthy.discard(engine)
+                self._drop(engine)
+            finally:
+                self._in_flight[engine] -= 1
         raise web.HTTPServiceUnavailable
 
     async def _relay(self, request: web.Request, engine: str, body: bytes) -> web.StreamResponse:

@@ -28,12 +28,9 @@ from tests.soak.faults import ETCD
 from tests.support.clusters.cluster import Cluster
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.store.etcd import BINARIES, live_etcd
-from tests.support.store.valkey import running_valkey
 
 MODEL = "model"
-BROKEN_FILE = "broken"  # no engine starts while it exists
 SLOTS = 256
-MAX_ENGINES = 4  # the balancer watches so many ports
 PATIENCE_SECONDS = 900  # of the control's operator with a restarted engine: a load, and some failed starts
 RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
 # A careful operator's settings, which infctl makes too: without them, a crashed engine lingers for a minute.
@@ -55,14 +52,10 @@ class Fleet(contextlib.AsyncExitStack):
         self.pool: dict[str, object] = {}
         self.template: dict[str, object] = {}
         self.gateway_flags: list[str] = []
-        self.has_pairs = False  # each replica is then a prefill and a decode group; only under infctl
-        self.max_engines = MAX_ENGINES
-        self.slots = SLOTS
         self.gpus: Gpus | None = None
-        self.has_valkey = False  # only under infctl, on real processes
         self.folder = folder
         self.replicas = replicas
-        self._engine_args = [*engine_args, "--sim-fail-start-if", str(folder / BROKEN_FILE)]
+        self._engine_args = list(engine_args)
         write_model(folder / MODEL, context=262_144)
 
     async def count_ready(self, http: aiohttp.ClientSession) -> int:
@@ -72,8 +65,7 @@ class Fleet(contextlib.AsyncExitStack):
                 status = await response.json()
         except aiohttp.ClientError:
             return 0
-        groups = len(set(status["routable"]).difference(status.get("quarantined", ())))
-        return groups // 2 if self.has_pairs else groups
+        return len(set(status["routable"]).difference(status.get("quarantined", ())))
 
     async def count_requests(self, http: aiohttp.ClientSession) -> list[int]:
         """Ask each engine for its running and waiting requests. One that is down has none."""
@@ -87,9 +79,6 @@ class Fleet(contextlib.AsyncExitStack):
             counts.append(sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads))
         return counts
 
-    async def is_unfit(self, number: int) -> bool:
-        return False
-
     async def add_gateway(self) -> None:
         pass
 
@@ -100,7 +89,7 @@ class Fleet(contextlib.AsyncExitStack):
         pass
 
     def add_spare_host(self) -> None:
-        """The control uses it only for `add_engines`."""
+        """The control does not use it."""
 
     def _find_rank(self, number: int) -> psutil.Process:
         children = psutil.Process(self._find_engine(number)).children()
@@ -148,9 +137,6 @@ class Fleet(contextlib.AsyncExitStack):
     async def freeze_store(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def freeze_valkey(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
     async def lose_history(self, seconds: float) -> None:
         """Take a snapshot of the store now, and restore it after `seconds`. Only in the simulation."""
         await asyncio.sleep(seconds)
@@ -168,8 +154,6 @@ class Infctl(Fleet):
         self.cluster = Cluster(self.folder, store, record=False)
         self.push_async_callback(self.cluster.close)
         self.cluster.gateway_flags = self.gateway_flags
-        if self.has_valkey:
-            await self._start_valkey()
         self._hosts = 0
         self._add_hosts(self.replicas)
         self._port = free_port()
@@ -177,26 +161,19 @@ class Infctl(Fleet):
         template = {
             "engine": "sim",
             "modelPath": str(self.folder / MODEL),
-            "maxRunning": self.slots,
+            "maxRunning": SLOTS,
             "engineArgs": self._engine_args,
             "env": ENGINE_ENV,
             **self.template,
         }
-        role = {
+        self._spec = {
+            "model": MODEL,
+            "launchWaitSeconds": LOAD_DEADLINE,
             "replicas": self.replicas,
             "placement": {"useGpus": self.gpus is not None, "maxPerNode": 1},
             "template": template,
         }
-        self._spec = {"model": MODEL, "launchWaitSeconds": LOAD_DEADLINE}
-        self._spec |= {"prefill": role, "decode": role} if self.has_pairs else role
         await self.change_pool(**self.pool)
-
-    async def _start_valkey(self) -> None:
-        self._valkey = await self.enter_async_context(running_valkey(self.folder / "valkey"))
-        config = self.folder / "gateway.yaml"
-        config.write_text(json.dumps({"requestStore": self._valkey.settings}))
-        self.cluster.gateway_flags = ["--config", str(config)]
-        self.cluster.env |= self._valkey.env
 
     def _add_hosts(self, total: int) -> None:
         while self._hosts < total:
@@ -204,8 +181,10 @@ class Infctl(Fleet):
             self._hosts += 1
 
     def _start_daemon(self, number: int) -> None:
+        host = f"n{number + 1}"
+        self.cluster.daemon_flags = ["--address", network.give_own_address(host)]
         if self.gpus:
-            self.cluster.daemon_flags = ["--config", str(self.gpus.write_config(f"n{number + 1}"))]
+            self.cluster.daemon_flags += ["--config", str(self.gpus.write_config(host))]
         self.cluster.start_other_daemon(number + 1)
 
     def add_spare_host(self) -> None:
@@ -249,10 +228,6 @@ class Infctl(Fleet):
                 engines.append((endpoint.url, secret.api_key))
         return engines
 
-    async def is_unfit(self, number: int) -> bool:
-        endpoint = await self.cluster.endpoint(self._read_launch(number).group)
-        return endpoint.state == "unfit"
-
     async def _run(self, *arguments: str) -> None:
         code, output, errors = await self.cluster.cli(*arguments, timeout=LOAD_DEADLINE)
         assert code == 0, output + errors
@@ -291,12 +266,6 @@ class Infctl(Fleet):
         await asyncio.sleep(seconds)
         self.cluster.etcd.thaw()
 
-    async def freeze_valkey(self, seconds: float) -> None:
-        (server,) = self._valkey.servers
-        server.process.send_signal(signal.SIGSTOP)
-        await asyncio.sleep(seconds)
-        server.process.send_signal(signal.SIGCONT)
-
     async def lose_history(self, seconds: float) -> None:
         snapshot = etcd.take_snapshot()
         await asyncio.sleep(seconds)
@@ -309,7 +278,7 @@ class Control(Fleet):
     """Engines that are restarted when they exit, as by systemd, behind `balancer.py`."""
 
     async def start(self) -> None:
-        self._port, *self._ports = free_ports(self.max_engines + 1)
+        self._port, *self._ports = free_ports(self.replicas + 1)
         self.url = self.admin = f"http://127.0.0.1:{self._port}"
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._new_flags: dict[int, Sequence[str]] = {}
@@ -321,12 +290,8 @@ class Control(Fleet):
         for number in numbers:
             self.callback(asyncio.create_task(self._keep_running(number)).cancel)
 
-    async def add_engines(self, count: int) -> None:
-        self._start_engines(range(self.replicas, self.replicas + count))
-        self.replicas += count
-
     async def _list_engines(self) -> list[tuple[str, str]]:
-        return [(f"http://127.0.0.1:{port}", "") for port in self._ports[: self.replicas]]
+        return [(f"http://127.0.0.1:{port}", "") for port in self._ports]
 
     async def _spawn(self, name: str, *arguments: str) -> asyncio.subprocess.Process:
         with open(self.folder / f"{name}.log", "ab") as log:
@@ -344,7 +309,7 @@ class Control(Fleet):
     async def _keep_running(self, number: int) -> None:
         flags = ("--model-path", str(self.folder / MODEL), "--port", str(self._ports[number]))
         flags += ("--weight-version", content_revision(self.folder / MODEL))  # as under infctl; it decides the tokens
-        flags += ("--max-running-requests", str(self.slots), *self._engine_args)
+        flags += ("--max-running-requests", str(SLOTS), *self._engine_args)
         while True:
             new_flags = self._new_flags.get(number, ())
             engine = await self._spawn(f"engine{number}", "infctl_daemon.engine.sim", *flags, *new_flags)

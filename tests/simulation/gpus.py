@@ -5,39 +5,29 @@ import json
 import os
 import time
 from collections import defaultdict
-from dataclasses import replace
 from pathlib import Path
 
-from infctl.domain.gpu.events import DriverSilent, GpuEvent, MonitorChanged, SampleTaken
-from infctl.domain.gpu.sample import CheckResult, NodeSample, Owner
+from infctl.domain.gpu.sample import CheckResult
 from infctl_daemon.gpu import canary
-from infctl_daemon.gpu.nvml import simulated
-from infctl_daemon.gpu.nvml.simulated import SimulatedGpus, sample_of
+from infctl_daemon.gpu.nvml.simulated import SimulatedGpus
 from infctl_daemon.node.gpu import sources
 from tests.simulation.poison import before_exception
 from tests.simulation.system import kernel
 from tests.support.gpu.gpus import KernelLog
 
 CHECK_SECONDS = 15.0  # a guess; most of it is the import of torch
-SAMPLE_DEADLINE = 10.0  # the real monitor's
 MMU_FAULT = 31  # the Xid of an illegal address
 
 
 class Gpus:
-    """The driver does not answer on the `silent` hosts, and the compute check fails on the `faulty` ones.
-
-    `owners` has, by host, a process that holds the GPU's memory for as long as it lives.
-    """
+    """The compute check fails on the `faulty` hosts."""
 
     def __init__(self, folder: Path, per_host: int = 1) -> None:
-        self.silent: set[str] = set()
         self.faulty: set[str] = set()
-        self.owners: dict[str, kernel.Process] = {}
         self._folder = folder
         self._per_host = per_host
         self._logs: dict[str, KernelLog] = defaultdict(KernelLog)
         sources.NvmlMonitor = self._make_monitor
-        simulated.sample_of = self._sample
         canary.run_level2 = self._check
 
     def write_config(self, host: str, **settings) -> Path:
@@ -61,27 +51,7 @@ class Gpus:
         before_exception(fault)
 
     def _make_monitor(self, notify, _log, *, library: str, interval: float) -> SimulatedGpus:
-        host = kernel.current.process.host
-        was_silent = False
-
-        def pass_on(event: GpuEvent) -> None:
-            nonlocal was_silent
-            is_silent = isinstance(event, SampleTaken) and host in self.silent
-            if was_silent and not is_silent:
-                notify(MonitorChanged(True))
-            was_silent = is_silent
-            notify(DriverSilent("sample", SAMPLE_DEADLINE) if is_silent else event)
-
-        return SimulatedGpus(pass_on, self._per_host, interval)
-
-    def _sample(self, count: int, at: float) -> NodeSample:
-        sample = sample_of(count, at)
-        owner = self.owners.get(kernel.current.process.host)
-        if owner is None or not owner.is_alive:
-            return sample
-        (gpu,) = sample.gpus
-        memory = gpu.memory_total
-        return replace(sample, gpus=(replace(gpu, memory_used=memory, owners=(Owner(owner.pid, memory),)),))
+        return SimulatedGpus(notify, self._per_host, interval)
 
     async def _check(self, _python: str, gpus: tuple[str, ...], *_, **__) -> canary.CanaryResult:
         await asyncio.sleep(CHECK_SECONDS)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from infctl.config.context import cache_home
 from tests.simulation import random_faults
-from tests.simulation.fleets import Control, Infctl
+from tests.simulation.fleets import Infctl
 from tests.simulation.scenario import find_differences, run_scenario, simulate_control, simulate_scenario
 from tests.simulation.scenarios import SCENARIOS
 from tests.simulation.system import kernel
@@ -91,12 +91,8 @@ def _compare_with_control(name: str, seed: int) -> bool:
     with _use_folder(name) as folder:
         print(f"make simulate ARGS='--scenario {name} --seed {seed}'; logs are in {folder}")
         scenario = SCENARIOS[name]
-        if scenario.must_be_real:
-            preload.install()
-            infctl, control = (asyncio.run(run_scenario(scenario, kind, folder)) for kind in (Infctl, Control))
-        else:
-            infctl = simulate_scenario(scenario, Infctl, folder, seed)
-            control = simulate_control(scenario, folder, seed)
+        infctl = simulate_scenario(scenario, Infctl, folder, seed)
+        control = simulate_control(scenario, folder, seed)
     print(f"infctl:  {infctl}\ncontrol: {control}", flush=True)
     return not infctl.problems
 

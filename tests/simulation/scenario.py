@@ -12,6 +12,7 @@ from pathlib import Path
 
 import aiohttp
 
+from infctl_daemon.engine.sim import tree
 from tests.simulation.agents import Agents, Step, run_agent
 from tests.simulation.engines import COSTS, LOAD_SECONDS, Engines
 from tests.simulation.fleets import Control, Fleet, Infctl
@@ -64,7 +65,7 @@ class Scenario:
     cache_tokens: float = math.inf
     pool: Mapping[str, object] = field(default_factory=dict)
     can_be_real: bool = True  # real processes share one network, one clock and one history
-    must_be_real: bool = False  # the simulation has no Valkey
+    has_first_load: bool = False  # a simulation skips it to save CPU, unless a rule depends on its length
     must_recover: bool = True  # to all its capacity, after the measurement
     sample_seconds: float = POLL_SECONDS
     set_up: Sequence[Callable[[Fleet], None]] = ()
@@ -131,6 +132,7 @@ def simulate_scenario(scenario: Scenario, kind: type[Fleet], folder: Path, seed:
 
 
 def simulate_control(scenario: Scenario, folder: Path, seed: int = 0) -> Outcome:
+    scenario = replace(scenario, must_recover=False)  # only infctl is judged on that
     if scenario.set_up_control is None:
         return simulate_scenario(scenario, Control, folder, seed)
     control = replace(scenario, set_up=(*scenario.set_up, scenario.set_up_control))
@@ -151,12 +153,16 @@ async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> O
         deadline = scenario.load_seconds + BACKOFF_SECONDS
         for set_up in scenario.set_up:
             set_up(fleet)
+        load_weights = tree._load_weights
+        if kernel.processes and not scenario.has_first_load:
+            tree._load_weights = lambda options: None
         await fleet.start()
         if scenario.pool:
             await fleet.change_pool(**scenario.pool)
         for _ in range(1, scenario.gateways):
             await fleet.add_gateway()
         await wait_for(is_whole, "the engines are ready", deadline, scenario.sample_seconds)
+        tree._load_weights = load_weights
         outcome = await _measure(scenario, fleet, http)
         try:
             if scenario.must_recover:

@@ -6,7 +6,6 @@ import aiohttp
 
 from tests.simulation.agents import Agents, Step, send
 from tests.simulation.fleets import Fleet
-from tests.simulation.light_verdicts import LIGHT_SCENARIOS
 from tests.simulation.scenario import REFERENCE_COSTS, Scenario
 from tests.simulation.verdicts import POISON, VERDICT_SCENARIOS
 
@@ -41,10 +40,7 @@ async def _kill_with_wrong_clocks(fleet: Fleet) -> None:
 
 SCENARIOS = {
     "kill": Scenario(lambda fleet: fleet.kill_engine(0)),
-    "kill-only-replica": Scenario(
-        lambda fleet: fleet.kill_engine(0), replicas=1, load_seconds=540, warm_up_seconds=LONG_WARM_UP, seconds=600
-    ),
-    "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60)),
+    "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60), has_first_load=True),
     # SGLang decodes one step between two slices. Eight in a turn would leave a stalled stream's target mostly idle.
     "cut-off": Scenario(
         lambda fleet: fleet.cut_engine(0, 40), engine_args=("--sim-steps-per-turn", "1"), can_be_real=False
@@ -81,5 +77,4 @@ SCENARIOS = {
         seconds=100,
     ),
     **VERDICT_SCENARIOS,
-    **LIGHT_SCENARIOS,
 }

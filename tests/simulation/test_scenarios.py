@@ -2,46 +2,54 @@
 
 import asyncio
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
 from tests.simulation.agents import Agents
 from tests.simulation.fleets import Control, Infctl
-from tests.simulation.scenario import find_differences, have_same_answers, run_scenario, simulate_scenario
+from tests.simulation.scenario import (
+    find_differences,
+    have_same_answers,
+    run_scenario,
+    simulate_control,
+    simulate_scenario,
+)
 from tests.simulation.scenarios import SCENARIOS
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(2400)]
 
 NOISE = 0.9  # of the control's requests; the end of a run cuts off up to one step of each agent
+MAX_SLICING_COST = 2.0  # on the time of a prefill, for the decode steps between its slices
 MAX_HARM = 0.03  # of the throughput
 
 
 def compare(name, folder):
-    infctl, control = (simulate_scenario(SCENARIOS[name], kind, folder) for kind in (Infctl, Control))
+    infctl = simulate_scenario(SCENARIOS[name], Infctl, folder)
+    control = simulate_control(SCENARIOS[name], folder)
     print(f"infctl:  {infctl}\ncontrol: {control}")
     return infctl, control
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "kill",
-        "freeze",
-        "cut-off",
-        "kill-daemon",
-        "hung-store",
-        "lost-history",
-        "wrong-clocks",
-        "two-kills",
-        "poison",
-    ],
-)
-def test_clients_notice_no_error(tmp_path, name):
-    infctl, control = compare(name, tmp_path)
+def compare_without_errors(name, folder):
+    infctl, control = compare(name, folder)
     assert (infctl.problems, infctl.errors) == ([], {})
     assert have_same_answers(infctl, control)
     assert infctl.completed >= NOISE * control.completed > 0
+    return infctl, control
+
+
+@pytest.mark.parametrize("name", ["freeze", "cut-off", "kill-daemon", "two-kills"])
+def test_clients_notice_no_error(tmp_path, name):
+    infctl, control = compare_without_errors(name, tmp_path)
     assert infctl.longest_pause <= control.longest_pause + 1
+
+
+@pytest.mark.parametrize("name", ["kill", "hung-store", "lost-history", "wrong-clocks", "poison"])
+def test_crash_under_long_contexts_costs_only_a_pause(tmp_path, name):
+    """An accepted loss: infctl prefills the lost contexts in slices, so that other streams go on meanwhile."""
+    infctl, control = compare_without_errors(name, tmp_path)
+    assert infctl.longest_pause <= MAX_SLICING_COST * control.longest_pause
 
 
 def test_clients_of_a_killed_gateway_come_back(tmp_path):
@@ -58,8 +66,25 @@ def test_engine_without_a_daemon_keeps_serving(tmp_path):
 
 def test_restart_stalls_nobody(tmp_path):
     outcome = simulate_scenario(SCENARIOS["restart"], Infctl, tmp_path)
-    assert outcome.longest_pause <= 2
-    assert min(step.cached_share for step in outcome.later_steps) >= 0.9
+    next_steps = [step for step in outcome.later_steps if not step.is_first]  # a new conversation is cold anywhere
+    assert max(later - earlier for step in next_steps for earlier, later in pairwise(step.progress)) <= 2
+    assert min(step.cached_share for step in next_steps) >= 0.9
+
+
+@pytest.mark.long
+def test_64_replicas_serve_through_a_kill(tmp_path):
+    scenario = replace(
+        SCENARIOS["kill"],
+        replicas=64,
+        agents=Agents(64, context_tokens=400),
+        load_seconds=5,
+        warm_up_seconds=5,
+        seconds=10,
+    )
+    outcome = simulate_scenario(scenario, Infctl, tmp_path)
+    assert (outcome.problems, outcome.errors) == ([], {})
+    assert (min(outcome.ready), max(outcome.ready)) == (63, 64)
+    assert len(outcome.answers) == 64
 
 
 @pytest.mark.long

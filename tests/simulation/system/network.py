@@ -19,7 +19,10 @@ from tests.simulation.system import files, kernel
 from tests.simulation.system.kernel import Process
 
 Side = Callable[[Process], bool]
+FIRST_OWN_ADDRESS = ipaddress.IPv4Address("127.1.0.1")
 BACKLOG = 4096  # a full Unix socket refuses at once, where TCP would try again
+
+own_addresses: dict[str, ipaddress.IPv4Address] = {}  # by host; all other hosts share 127.0.0.1
 
 _real_epoll = select.epoll
 _real_poll = select.poll
@@ -30,6 +33,11 @@ _connections: dict[int, tuple[Process, Process]] = {}  # both ends, by descripto
 _open_fds: set[int] = set()
 _partitions: list[tuple[Side, Side]] = []
 _held: list[Callable[[], None]] = []  # what to try again when a partition ends
+
+
+def give_own_address(host: str) -> str:
+    """Return an address for this host's engines alone. One address has ports for only 33 engines."""
+    return str(own_addresses.setdefault(host, FIRST_OWN_ADDRESS + len(own_addresses)))
 
 
 @contextlib.contextmanager

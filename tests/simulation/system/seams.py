@@ -19,7 +19,7 @@ from infctl_daemon.engine.sim.ranks.scheduler import Scheduler
 from infctl_daemon.proc import drivers, procfs
 from infctl_daemon.runtime import crash, log
 from infctl_engine import features
-from tests.simulation.system import kernel, kv_events, processes, rpc
+from tests.simulation.system import kernel, kv_events, network, processes, rpc
 
 
 def _per_process(name: str, make_default) -> property:
@@ -53,6 +53,12 @@ def _keep_faults(faults: Faults, post_init=Faults.__post_init__) -> None:
     post_init(faults)
 
 
+def _find_network_namespace(pid: str) -> int:
+    """A host with its own address need not avoid the ports that other hosts' engines are about to bind."""
+    process = kernel.current.process if pid == "self" else kernel.processes[int(pid)]
+    return int(network.own_addresses.get(process.host, 0))
+
+
 def _do_nothing(*_, **__) -> None:
     pass
 
@@ -64,6 +70,7 @@ REPLACEMENTS = {
     engine_process.fork_child: processes.fork_child,
     peer_user.is_from_owner: lambda transport: True,
     drivers.find_systemd_problem: lambda: "the simulation has none",
+    procfs._network_namespace: _find_network_namespace,
     crash.point: _crash_at,
     tempfile.gettempdir: lambda: os.environ.get("TMPDIR", "/tmp"),  # the real one remembers the first process's
     grpc.aio.insecure_channel: rpc.Channel,
