@@ -23,6 +23,7 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
     """Hybrid models have further pools beside the KV, which SGLang passes to the `v2` methods."""
 
     rank_keyed_mha_drafts = True
+    fills_gaps = True  # tells `kv_setup` that the backend is ours
 
     def __init__(self, config: Any, options: Any = None) -> None:
         self._config = config
@@ -30,7 +31,6 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         first = not (config.tp_rank or config.pp_rank or config.attn_cp_rank)
         writers = config.pp_size * (1 if config.is_rank_replicated else config.tp_size)
         self._tier = Tier(Settings(**config.extra_config["infctl"]), prefill_cost.curve, first=first, writers=writers)
-        self.fills_gaps = bool(config.extra_config.get("infctl_fills_gaps"))  # for `kv_setup`
         get_hash_str(array("q", [0]))  # its first use compiles C++, which would stall the first long prompt
 
     def on_host_pools_registered(self) -> None:

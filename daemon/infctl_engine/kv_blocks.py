@@ -6,8 +6,8 @@
 
 A block's name digests its identity and key; `parent` is the name of the block before it in the prompt. The file holds
 the KV, then a seal with the name, the length and a CRC-32. The nonce is 32 random bits, then 32 bits of the KV's
-XXH3, which is several times faster to check. Release 0.2.0 writes a wholly random nonce and checks only the CRC-32, so
-each version reads the other's blocks. SGLang depends on xxhash, so every engine has it.
+XXH3, which is several times faster to check. Blocks that release 0.2.0 stored have a wholly random nonce, and are
+checked by their CRC-32. SGLang depends on xxhash, so every engine has it.
 
 Invariants: a block becomes visible by one rename, after it is sealed; nothing is returned unless a checksum matches; no
 two writes have the same file name, so deleting one can never remove a newer block.

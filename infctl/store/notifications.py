@@ -1,7 +1,7 @@
 """Tells a daemon which groups and intents to start watching, since their keys do not name a node.
 
 Whoever writes a group's spec, a launch plan or an intent for daemons adds `notify` to the same transaction. The
-controller's leader repeats it for writers that do not, such as release 0.1.0. A notification carries no state, so one
+controller's leader repeats it for writers that do not, such as etcdctl. A notification carries no state, so one
 too many does no harm.
 """
 

@@ -72,10 +72,7 @@ RELEASES = (
     Release("0.4.0", "c97fc94"),
     Release("0.5.0", "c29525e", typer="0.37.1"),
 )
-
-
-def releases_before(version):
-    return RELEASES[: [release.version for release in RELEASES].index(version)]
+LAST_RELEASE = RELEASES[-1]  # the only one that runs beside the working tree
 
 
 def environment(code, home):

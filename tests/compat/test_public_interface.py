@@ -22,7 +22,7 @@ USAGE_DEFAULTS = [
     for route in ("chat/completions", "completions")
 ]
 RESPONSES_USAGE_DEFAULT = ("request_bodies", "/v1/responses.stream_options.include_usage", "default false")
-# The known differences of docs/reference/compatibility.md, as (section, subject, fact).
+# The known differences from each release, which the changelog lists, as (section, subject, fact).
 WITHDRAWN = {
     "0.1.0": [
         # The default became "8 MiB, or more for long contexts", so every body that was accepted still is.
@@ -79,6 +79,7 @@ def released(release):
     interface = release.fixture("interface.json")
     for old, new in RENAMED.items():
         interface["recorded_types"][new] = interface["recorded_types"].pop(old)
+    del interface["metrics"]["infctl_gateway_head_starts"]  # withdrawn
     for section, subject, fact in WITHDRAWN.get(release.version, ()):
         interface[section][subject].remove(fact)
     for subject in list(interface["stored_records"]):

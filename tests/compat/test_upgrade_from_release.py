@@ -1,4 +1,4 @@
-"""Today's daemon and gateway take over what a release left running or stored, and serve its HTTP interface."""
+"""Today's daemon and gateway take over what the last release left running, and what any release stored."""
 
 import asyncio
 import fnmatch
@@ -13,10 +13,11 @@ import pytest_asyncio
 from tests.compat import chat
 from tests.compat.exchanges import exchanges
 from tests.compat.interface import breaks
-from tests.compat.release import JOURNALLED, PREFIX, REQUEST, ROOT, TODAY, client, lost, running
+from tests.compat.release import JOURNALLED, LAST_RELEASE, PREFIX, REQUEST, ROOT, TODAY, client, lost, running
 from tests.support.clients.stream_client import PATIENCE, Seen, come_back, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+last_release_only = pytest.mark.parametrize("release", [LAST_RELEASE], ids=[LAST_RELEASE.version], indirect=True)
 
 LEASED = re.compile(
     "(endpoints|secrets|gateways|faults)/|nodes/(n1/lease|@controller/leader)"
@@ -47,6 +48,7 @@ def identity(state):
     return state["launch"], state["generation"], sorted((p["pid"], p["start"]) for p in state["processes"])
 
 
+@last_release_only
 async def test_upgrade_keeps_launch_and_stream(release, released_code, stream, tmp_path):
     async with running(tmp_path, released_code) as cluster:
         await asyncio.gather(cluster.start_node(), cluster.start_gateway(), cluster.apply("a"))
@@ -60,8 +62,7 @@ async def test_upgrade_keeps_launch_and_stream(release, released_code, stream, t
         await cluster.start_gateway()
         assert await cluster.launch("a") == launch
         _, report = await cluster.cli("doctor", "-o", "json")
-        version = release.fixture("etcd.json")["nodes/n1/lease"]["version"]  # 0.2.0 reports itself as 0.1.0
-        assert re.search(rf'"{re.escape(version)}: node/n1; [^"]*gateway/gw1', report), report
+        assert re.search(rf'"{re.escape(release.version)}: node/n1; [^"]*gateway/gw1', report), report
         assert "gateways first, then node daemons" in report
         token_count = len(seen.ids)
         reading = asyncio.create_task(come_back(cluster.urls["gateway"], seen))
@@ -85,10 +86,9 @@ async def test_upgrade_keeps_launch_and_stream(release, released_code, stream, t
         await cluster.launch("a", other_than=launch)
 
 
+@last_release_only
 async def test_upgrade_in_place_keeps_a_parsed_chat(release, released_code, tmp_path):
     """Today's gateway continues the chat on the engine that the release launched."""
-    if not release.agent_apis:
-        pytest.skip("chats are covered from 0.2.0 on")
     async with running(tmp_path, released_code) as cluster:
         applying = cluster.apply("a", engine_args=chat.ENGINE_ARGS)
         await asyncio.gather(cluster.start_node(), cluster.start_gateway(), applying)
@@ -189,7 +189,9 @@ async def test_an_exported_stream_replays(release, restored):
 
 
 async def test_routes_headers_and_exit_codes(release, restored):
-    assert breaks(release.fixture("http.json"), await exchanges(restored, release)) == []
+    released = release.fixture("http.json")
+    released["admin GET /metrics"].remove("metric infctl_gateway_head_starts_total counter")  # withdrawn
+    assert breaks(released, await exchanges(restored, release)) == []
 
 
 async def test_launch_is_adopted_from_recorded_state(stream, restored):

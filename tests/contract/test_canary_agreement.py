@@ -278,14 +278,6 @@ async def test_legacy_answer_binds_only_its_model(voting: Voting) -> None:
     assert await base.check(voting.store, KEYS, 5.0) is None and base.confirmed
 
 
-async def test_adopted_launch_carries_over_the_legacy_answer(voting: Voting) -> None:
-    await put_legacy_answer(voting)
-    adopted = voting.canary("a", RIGHT, revision=voting.model.legacy, content="", legacy="")
-    adopted.resume(RIGHT, voting.store, KEYS)
-    await adopted.carry_over(replace(voting.model, revision=voting.model.legacy, legacy_exact=False))
-    assert await voting.check("b", WRONG, legacy_exact=False) is not None
-
-
 async def test_operator_answer_accepts_a_legacy_revision(voting: Voting) -> None:
     voting.pool = PoolSpec(name="p", model="tiny", canary_answer=list(RIGHT), canary_revision=voting.model.legacy[:12])
     assert await voting.check("a", WRONG) is not None

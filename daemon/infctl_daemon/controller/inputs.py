@@ -1,7 +1,7 @@
 """Translates a snapshot into the planner's input.
 
 Invariants: a pool with an unreadable record that bears on it is left alone; a group never inherits the status of an
-earlier group of its name; no group is placed on a daemon of 0.1.0, which ignores parts of a template.
+earlier group of its name.
 """
 
 import math
@@ -74,10 +74,6 @@ def needs_load(snapshot: Snapshot) -> bool:
     return False
 
 
-def is_too_old(snapshot: Snapshot, node: str) -> bool:
-    return node in snapshot.node_leases and not snapshot.node_leases[node].content_revisions
-
-
 def _build_node(snapshot: Snapshot, name: str, draining: bool) -> Node:
     spec = snapshot.node_specs.get(name, NodeSpec())
     status = snapshot.node_status.get(name, NodeStatus(node=name))
@@ -87,9 +83,8 @@ def _build_node(snapshot: Snapshot, name: str, draining: bool) -> Node:
         alive=snapshot.is_alive(name),
         labels=status.labels,
         gpus=convert(status.gpus, list[Gpu]),
-        cordoned=spec.cordoned or draining or (snapshot.is_alive(name) and is_unknown) or is_too_old(snapshot, name),
+        cordoned=spec.cordoned or draining or (snapshot.is_alive(name) and is_unknown),
         drained=bool(spec.drain) or draining,
-        knows_images=name not in snapshot.node_leases or snapshot.node_leases[name].images,
         incarnation=snapshot.node_leases[name].incarnation if name in snapshot.node_leases else "",
     )
 
@@ -217,14 +212,13 @@ def _build_pool(snapshot: Snapshot, spec: PoolSpec, weights: WeightFinder) -> Po
 
 
 def _merge_use(snapshot: Snapshot, models: set[str]) -> ModelUse | None:
-    reports = [gateway.model_use for gateway in snapshot.gateways.values()]
-    uses = [use for report in reports for model, use in (report or {}).items() if model in models]
-    waiting = sum(use.waiting for use in uses)
-    if not reports or (None in reports and not waiting):  # an older gateway may have requests, and can wake no pool
+    reports = [gateway.model_use or {} for gateway in snapshot.gateways.values()]
+    uses = [use for report in reports for model, use in report.items() if model in models]
+    if not reports:
         return None
     return ModelUse(
         running=sum(use.running for use in uses),
-        waiting=waiting,
+        waiting=sum(use.waiting for use in uses),
         idle_seconds=min((use.idle_seconds for use in uses), default=math.inf),
     )
 

@@ -11,12 +11,10 @@ from infctl.domain.operations.planner.plan import Plan
 from infctl.domain.operations.planner.spec import State
 from infctl.store.pool_revisions import record_settings
 from infctl.store.records.cluster import EventRecord
-from infctl.store.records.controller import PoolStatus, RoleStatus
-from infctl_daemon.controller.inputs import convert, is_too_old
+from infctl.store.records.controller import PoolStatus
+from infctl_daemon.controller.inputs import convert
 from infctl_daemon.controller.snapshot import Snapshot
 from infctl_daemon.controller.writes import build_event
-
-TOO_OLD = "its daemon is too old for templates: upgrade it"
 
 
 def build_statuses(snapshot: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]:
@@ -31,7 +29,6 @@ def build_statuses(snapshot: Snapshot, cluster: Cluster, plan: Plan) -> dict[str
             status,
             spec_revision=snapshot.revision_of(snapshot.keys.pool_spec(name)),
             control_revision=snapshot.revision_of(snapshot.keys.pool_rollout(name)),
-            roles={role: _explain_unplaced(snapshot, role_status) for role, role_status in status.roles.items()},
             history=record_settings(status.history, snapshot.pools[name], before, served_models),
             may_stop=_find_stoppable(snapshot, cluster, plan, status) if is_goal_stored else {},
             updated_at=before.updated_at if before else "",
@@ -81,11 +78,6 @@ def _goal_of(status: PoolStatus) -> object:
         status.retries,
         {role: role_status.desired for role, role_status in status.roles.items()},
     )
-
-
-def _explain_unplaced(snapshot: Snapshot, role: RoleStatus) -> RoleStatus:
-    reasons = {node: TOO_OLD if is_too_old(snapshot, node) else why for node, why in role.why_unplaced.items()}
-    return replace(role, why_unplaced=reasons)
 
 
 def _find_stoppable(snapshot: Snapshot, cluster: Cluster, plan: Plan, status: PoolStatus) -> dict[str, str]:

@@ -37,8 +37,7 @@ def list_wanted(snapshot: Snapshot) -> WantedModels:
 
 
 def _read_reports(snapshot: Snapshot) -> dict[str, ModelReport | None]:
-    """Daemons of 0.3.0 and earlier report nothing, and are taken to have every path."""
-    nodes = (node for node, lease in snapshot.node_leases.items() if lease.models and node in snapshot.node_status)
+    nodes = (node for node in snapshot.node_leases if node in snapshot.node_status)
     return {node: snapshot.node_status[node].models for node in nodes}
 
 

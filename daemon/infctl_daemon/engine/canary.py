@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from infctl.domain.engine.flags import value_of
-from infctl.domain.errors import InfctlError, Rejected, StoreError
+from infctl.domain.errors import Rejected, StoreError
 from infctl.domain.group.canary_quorum import Quorum, Vote, VoteResult, is_tied
 from infctl.domain.model import Role
 from infctl.ports.store import Store
@@ -118,7 +118,7 @@ class Canary:
         ids = tuple(self.input_ids or ())
         if self.arithmetic or self.engine.task:
             revision = f"{model.published}+{self.arithmetic}{self.engine.task}"
-            if model.dense_digest:  # launches of 0.4.0 may have agreed on an answer without these layers
+            if model.dense_digest:  # an answer that 0.4.0 stored may be one without these layers
                 revision += f"+{_short_hash(model.dense_digest)}"
             if operator_ids := self._operator_answer():
                 revision += f"+{_short_hash(operator_ids)}"  # it must not bind the other side of a rollout
@@ -187,20 +187,6 @@ class Canary:
         elif known.refused:
             message += f"; refused: {', '.join(f'group/{refused.group}' for refused in known.refused)}"
         self.emit(kind, f"pool/{self.pool.name}", message=message, group=vote.group, revision=self.model.published)
-
-    async def carry_over(self, model: ModelIdentity) -> None:
-        """Take the completed identity of a launch that an older daemon started, and file the launch's answer under
-        its content revision, where new launches look. If that fails, their own answers start a new record."""
-        self.model = model
-        if self._answer_location is None or not self.expected:
-            return
-        store, key = self._answer_location
-        vote = Vote(self.group or self.node, self.expected, now_text())
-        with contextlib.suppress(InfctlError):
-            await self._encode_prompt()
-            await known_answer.record_vote(
-                store, key, self._canary_request, vote, self._operator_answer(), f"node/{self.node}"
-            )
 
     async def _refresh(self) -> None:
         """Switch to the pool's answer if it has been confirmed since."""

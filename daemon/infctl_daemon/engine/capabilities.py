@@ -87,7 +87,7 @@ class _Probes:
         chat = {"messages": [{"role": "user", "content": "a"}], "tools": [tool], "input_ids": _ROUTE_PROMPT}
         rendered = await self._engine.render(chat, DEADLINE)
         has_passed = await self.frames(rendered.parser_state) if rendered.parser_state else FRAMES in self.proved
-        if has_passed and rendered.packed_ids:  # a launch of 0.3.0 has none, and needs none
+        if has_passed and rendered.packed_ids:  # an adopted launch's plugin may have none, and need none
             self.proved.append(PACKED_IDS)
         return has_passed
 

@@ -130,13 +130,13 @@ def dense_digest(folder: Path) -> str:
     return _combine_digests(parts) if parts else ""
 
 
-def content_at(path: Path, since: float, load_format: str = "") -> str:
+def content_at(path: Path, since: float) -> str:
     """Digest a folder or a file as it was at `since` (epoch seconds). Return "" if it may have changed since then or
     cannot be read. Blocking."""
     try:
         if path.is_dir():
-            digest = content_revision(path, load_format)
-            settings, weights = _content_files(path, load_format)
+            digest = content_revision(path)
+            settings, weights = _content_files(path, "")
             files = [path, *settings, *weights]
         else:
             digest = file_digest(path)

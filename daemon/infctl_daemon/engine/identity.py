@@ -8,7 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -40,10 +40,10 @@ print(json.dumps([ids, tokenizer.get_vocab_size()]))
 class ModelIdentity:
     """What an endpoint record says about its model. Lengths are in tokens.
 
-    `revision` is the weight version that the engine was started with and reports: the content revision, the
-    operator's label, or the legacy revision if an older daemon has a part in the launch. `content` and `legacy` are
-    empty for an adopted launch whose files may have changed. `context_length` is only what config.json suggests.
-    While the engine loads, its tokenizer adds to `eos_ids` and gives `prompt_affixes`. Neither enters a digest.
+    `revision` is the weight version that the engine was started with and reports: the content revision or the
+    operator's label. The state file of a launch from 0.1.0 has the legacy revision there, and may lack `content` and
+    `legacy`. `context_length` is only what config.json suggests. While the engine loads, its tokenizer adds to
+    `eos_ids` and gives `prompt_affixes`. Neither enters a digest.
     """
 
     revision: str
@@ -122,11 +122,6 @@ def _find_setting(config: dict[str, Any], name: str) -> Any:
     return next((section[name] for section in _text_configs(config) if section.get(name) is not None), None)
 
 
-def legacy_is_cheap(model: Path) -> bool:
-    """Check whether `identify` computes the legacy revision in any case. Blocking. Raises OSError."""
-    return sum(path.stat().st_size for path in digests.legacy_reads(model)) <= LEGACY_CHEAP_UP_TO
-
-
 def identify(
     model_path: str,
     tokenizer: str = "",
@@ -134,14 +129,13 @@ def identify(
     context_length: int = 0,
     *,
     load_format: str = "",
-    need_legacy: bool = False,
     pins: Sequence[str] = (),
 ) -> ModelIdentity:
     """Read a model's identity. Blocking. Raises StartFailed.
 
     `stated` is the specification's revision: a hexadecimal one must begin one of the two digests, any other text is a
     label. For a large model without an index the legacy revision takes minutes, so it is computed only if
-    `need_legacy`, or if `stated` or one of the other `pins` may be one. Otherwise the content revision stands in.
+    `stated` or one of the other `pins` may be one. Otherwise the content revision stands in.
     """
     model = Path(model_path)
     if not find_config(model).is_file():
@@ -157,9 +151,9 @@ def identify(
         content = digests.content_revision(model, load_format)
         dense_digest = digests.dense_digest(model)
         legacy_files = digests.legacy_reads(model)
-        need_legacy |= any(not _is_label(pin) and not content.startswith(pin) for pin in (stated, *pins))
-        need_legacy |= legacy_is_cheap(model)
-        legacy = label or (digests.legacy_revision(model) if need_legacy else content)
+        is_pinned = any(not _is_label(pin) and not content.startswith(pin) for pin in (stated, *pins))
+        is_cheap = sum(path.stat().st_size for path in legacy_files) <= LEGACY_CHEAP_UP_TO
+        legacy = label or (digests.legacy_revision(model) if is_pinned or is_cheap else content)
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None
     config = _read_json(find_config(model))
@@ -184,16 +178,6 @@ def identify(
     if not identity.is_named(stated):
         raise StartFailed(f"{model} is revision {content[:16]}, not {stated[:16]}", reason="WrongRevision")
     return identity
-
-
-def with_content(model: ModelIdentity, folder: Path, stated: str, started: float, load_format: str) -> ModelIdentity:
-    """Add the content revision to the identity of a launch that an older daemon started at `started`, provided that
-    the files have not changed since. Blocking."""
-    content = digests.content_at(folder, started, load_format)
-    if not content:
-        return model
-    exact = bool(digests.legacy_reads(folder))
-    return replace(model, content=content, legacy=model.revision, labelled=_is_label(stated), legacy_exact=exact)
 
 
 def encode(tokenizer: str, text: str) -> list[int]:

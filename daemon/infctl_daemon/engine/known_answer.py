@@ -76,7 +76,7 @@ def _put_first(first: KnownAnswer, entries: list[KnownAnswer]) -> list[KnownAnsw
 
 
 def _list_answers(record: KnownAnswer | None) -> list[KnownAnswer]:
-    """List a record's answers, the newest first. An older daemon rewrites only the first."""
+    """List a record's answers, the newest first."""
     if record is None:
         return []
     return _put_first(replace(record, revisions=[]), record.revisions)

@@ -77,11 +77,8 @@ def identity(spec: GroupSpec, version: Version, contents: Sequence[str], inherit
     return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:32]
 
 
-def arguments(spec: GroupSpec, settings: Settings, *, has_older_host: bool) -> tuple[str, ...]:
-    """Return the engine's arguments. SGLang's own deadline for a whole prefix only backs up the backend's.
-
-    All ranks must agree, so a group that `has_older_host` gets the arguments of release 0.4.
-    """
+def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
+    """Return the engine's arguments. SGLang's own deadline for a whole prefix only backs up the backend's."""
     config = {
         "backend_name": "infctl",
         "module_path": "infctl_engine.kv_backend",
@@ -91,12 +88,10 @@ def arguments(spec: GroupSpec, settings: Settings, *, has_older_host: bool) -> t
         "prefetch_timeout_base": settings.timeout,
         "prefetch_timeout_per_ki_token": settings.timeout,
         "infctl": asdict(settings),
-        "infctl_fills_gaps": not has_older_host,
     }
     flags = ("--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic", CONFIG, json.dumps(config))
     # At the default level, a model with recurrent state stores a prompt only when its answer ends. Others ignore it.
-    flag, default = ("--page-size", str(PAGE_TOKENS)) if has_older_host else (_CHECKPOINT_LEVEL, "3")
-    return flags if value_of(spec.engine_args, flag) else (*flags, flag, default)
+    return flags if value_of(spec.engine_args, _CHECKPOINT_LEVEL) else (*flags, _CHECKPOINT_LEVEL, "3")
 
 
 def is_in_traceback(log: bytes) -> bool:

@@ -2,7 +2,7 @@
 
 Runs standalone in the engine's interpreter: `python -c SOURCE MODEL_PATH TOKENIZER_MODE [trust] [--special-tokens]`.
 It prints a tokenizer.json that was checked against SGLang's, or with `--special-tokens` the BOS and end tokens.
-After an upgrade in place a daemon of 0.2.0 runs this file too, so its arguments must keep their meaning.
+After an upgrade in place the previous release's daemon runs this file too, so its arguments keep their meaning.
 """
 
 import json

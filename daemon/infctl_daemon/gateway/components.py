@@ -127,7 +127,6 @@ if TYPE_CHECKING:
 
 RECORD_TTL = 900.0  # long enough for an operator to inspect a stream that has ended
 LEASE_ROTATION = 60.0  # keeps leases small, and a record outlives its TTL by no more
-OLD_PEER_SECONDS = 10.0  # after its last report, a gateway of an older release counts as gone
 WAITING_MEMORY_SHARE = 0.125  # of what is available at the start; engines on the same host have yet to take theirs
 ADMIN_CONNECTIONS = 256  # far more than scrapers and dashboards need, and few of the file descriptors
 
@@ -267,7 +266,6 @@ class Components:
             self.request_store,
             keys,
             self.budget,
-            lambda: context.now() - context.old_peer_seen_at < OLD_PEER_SECONDS,
             min_revision=FIRST_VALKEY_REVISION if self._valkey else 0,
             is_shard_down=context.is_shard_down,
         )

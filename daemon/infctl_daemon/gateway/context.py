@@ -53,7 +53,6 @@ class GatewayContext:
         self.recorder = recorder
         self.url = self.peer = self.admin = ""  # where clients, gateways and operators reach us, once we listen
         self.valkey_url = ""  # of the request store, unless that is etcd
-        self.old_peer_seen_at = float("-inf")  # of a gateway that cannot read split records
         self.gateways_on_etcd: set[str] = set()  # the names of those whose request store is etcd
         self.sibling_peers: dict[str, str] = {}  # the peer addresses of this gateway's other workers, by name
         self.other_peers: dict[str, str] = {}  # those of all other gateway processes that we can reach

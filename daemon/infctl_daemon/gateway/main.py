@@ -29,6 +29,7 @@ from infctl_daemon.gateway.service import build_gateway, run_service
 from infctl_daemon.gateway.workers.supervisor import Supervisor
 from infctl_daemon.runtime import log as logging
 from infctl_daemon.runtime.console import print_error
+from infctl_daemon.runtime.etcd_options import check_releases
 
 SERVING = "routing table loaded"
 SUCCESSOR_WAIT = 900.0  # seconds that a restarted gateway keeps serving while no new process starts
@@ -101,6 +102,7 @@ async def _run(
     if parent is not None:
         loop.add_reader(parent, detach, parent)
     logging.bind_global(gateway_id=settings.name)
+    await check_releases(settings.etcd, settings.cluster, log.warning)
 
     async def run(gateway: Gateway | Supervisor) -> None:
         feed_watchdog(notify, alarm=parent is not None)

@@ -61,7 +61,6 @@ QUEUED = _gauge("queued_requests", "Requests waiting for admission.")
 WAITING_FOR_SLOT = _gauge("waiting_streams", "Admitted streams waiting for a slot in an engine.")
 QUEUE_LIMIT = _gauge("queued_requests_limit", "Maximum length of the admission queue.")
 ATTEMPTS = _counter("attempts", "Requests sent to engines. Divide by admitted requests for retry amplification.")
-HEAD_STARTS = _counter("head_starts", "Deprecated: always 0.", outcome=("taken", "recalled"))
 RETRIES = _counter(
     "retries",
     "Retries of requests that a live worker rejected, allowed or refused by the retry budget.",

@@ -30,6 +30,7 @@ from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, StateFile
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.console import columns, print_error, print_out
+from infctl_daemon.runtime.etcd_options import check_releases
 
 STORE_DEADLINE = 10.0
 
@@ -75,6 +76,7 @@ def main(args: argparse.Namespace) -> int:
 
 
 async def _read_cluster(settings: NodeSettings) -> Observation:
+    await check_releases(settings.etcd, settings.cluster, print_out)
     store = EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls)
     try:
         observed = await observe(store, Keys(settings.cluster), settings.node)

@@ -66,7 +66,7 @@ class History:
         states = [file.read(group) for file in self._files for group in file.groups()]
         counter = await context.store.get(self._key)
         self._is_lost |= (counter.version if counter else 0) < context.state.node.history
-        for state in filter(_is_running, states):  # releases up to 0.3.0 count nothing
+        for state in filter(_is_running, states):  # state files of releases up to 0.3.0 have no count
             kv = await context.store.get(context.keys.group_generation(state.group))
             registered = _decode(Generation, kv) if kv else Generation(generation=0, launch="")
             self._is_lost |= registered is not None and registered.generation < state.generation

@@ -5,6 +5,7 @@ configuration is never changed. Its user is created. Nothing is started; the nex
 """
 
 import argparse
+import asyncio
 import hashlib
 import json
 import os
@@ -24,6 +25,7 @@ from infctl.domain.errors import ConfigError, Conflict, InfctlError, PermissionD
 from infctl.domain.ids import check_name
 from infctl_daemon.proc.systemd_unit import too_old
 from infctl_daemon.runtime.console import print_error, print_out
+from infctl_daemon.runtime.etcd_options import EtcdTarget, check_releases
 
 MARK = "# infctl-install: "
 UNITS = Path("/etc/systemd/system")
@@ -68,6 +70,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise ConfigError(problem, hint="upgrade systemd, or start the programs from a unit of your own")
         if (problem := find_access_problem(args.gateway)) and not args.force:
             raise ConfigError(problem, hint="install infctl where every user can read it, such as /opt/infctl")
+        if args.root == Path("/") and all(file.path.exists() for file in files):
+            check_cluster(args.gateway, files[-1].path)
         outcomes = [f"{write(file, args.root, force=args.force)} {file.path}" for file in files]
     except InfctlError as error:
         return print_error(error)
@@ -98,6 +102,15 @@ def plan(args: argparse.Namespace) -> list[InstallFile]:
     )
     text = existing.read_text() if existing.exists() else fill_template(config_template(args.gateway), values)
     return [*files, InstallFile(config, text, False)]
+
+
+def check_cluster(gateway: bool, path: Path) -> None:
+    """Raise ConfigError if the cluster that the configuration names is too old to be upgraded to this release."""
+    config = load_config(GatewayConfig, path) if gateway else load_config(NodeConfig, path)
+    tls = config.etcd_tls.files()
+    # a configuration may be incomplete until the program starts, which checks again
+    if config.endpoints and (tls is None or all(path.exists() for path in tls.paths)):
+        asyncio.run(check_releases(EtcdTarget(tuple(config.endpoints), tls), config.cluster, print_out))
 
 
 def config_template(gateway: bool) -> str:
@@ -200,7 +213,7 @@ def create_user(sysusers: Path) -> bool:
 
 def next_steps(gateway: bool, config: Path) -> list[str]:
     program = "infctl-gateway" if gateway else "infctl-noded"
-    restart_note = "streams finish, unless it is 0.1.0" if gateway else "engines keep running"
+    restart_note = "streams finish" if gateway else "engines keep running"
     return [
         f"{program} check-config {config}",
         "systemctl daemon-reload",

@@ -22,6 +22,7 @@ from infctl_daemon.node.agent import STOP_DEADLINE, Agent, NodeSettings
 from infctl_daemon.node.options import add_options, find_settings, read_arguments
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.console import print_error
+from infctl_daemon.runtime.etcd_options import check_releases
 from infctl_daemon.runtime.memory import limit_malloc_arenas
 from infctl_daemon.runtime.process_metrics import watch_certificates
 from infctl_daemon.runtime.reload import Reloader, follow_sighup
@@ -46,8 +47,9 @@ def lock(folder: Path) -> int:
 
 
 async def serve(settings: NodeSettings, args: argparse.Namespace, notifier: Notifier) -> bool:
-    """Return whether the daemon must start over."""
+    """Return whether the daemon must start over. Raises ConfigError."""
     logger = log.get("noded", node=settings.node, cluster=settings.cluster)
+    await check_releases(settings.etcd, settings.cluster, logger.warning)
     agent = Agent(settings, logger)
     watch_certificates(settings.etcd.tls, settings.engine_tls, settings.read_api.tls, *settings.other_certificates)
 

@@ -81,8 +81,7 @@ class GroupState(EngineFacts, frozen=True, kw_only=True):  # type: ignore[misc] 
     cache_salt: str = ""  # learnt with `token_limit`
     kv_events: bool = False  # the engine was told to publish them to the daemon
     task: str = ""  # of an embedding or rerank engine
-    # in place of `model`, so that an older daemon cannot adopt such an engine and send it a generation
-    embedding_model: dict[str, Any] | None = None
+    embedding_model: dict[str, Any] | None = None  # where releases up to 0.5.0 stored such an engine's `model`
     gate_port: int = 0
     standby_inputs: str = ""
     start_seconds: dict[str, float] = msgspec.field(default_factory=dict)

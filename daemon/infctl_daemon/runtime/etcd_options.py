@@ -2,12 +2,16 @@
 
 import argparse
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from infctl.adapters.etcd import EtcdStore
 from infctl.config.security.tls_files import VARIABLES, check_files, from_environment, from_settings
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
+from infctl.store.keys import Keys
+from infctl.store.releases import refuse_old_programs
 
 if TYPE_CHECKING:
     from infctl.config.daemons.effective import Value
@@ -70,3 +74,12 @@ def etcd_values(arguments: argparse.Namespace) -> list[Value]:
 
 def _split(text: str | None) -> list[str]:
     return [part.strip() for part in (text or "").split(",") if part.strip()]
+
+
+async def check_releases(etcd: EtcdTarget, cluster: str, warn: Callable[[str], None]) -> None:
+    """Raise ConfigError if the cluster's running programs are too old for this one to start beside them."""
+    store = EtcdStore(etcd.endpoints, tls=etcd.tls)
+    try:
+        await refuse_old_programs(store, Keys(cluster), warn)
+    finally:
+        await store.close()

@@ -68,7 +68,7 @@ class DaemonApi(ReadApi):
         return (await self.fetch("/v1/incidents", Incidents)).incidents
 
     async def host_files(self) -> HostFiles:
-        """Return the host's settings and journals. Release 0.4.0 responds with 404."""
+        """Return the host's settings and journals."""
         return await self.fetch("/v1/host-bundle", HostFiles)
 
     async def bundle(self, incident: str) -> AsyncIterator[bytes]:

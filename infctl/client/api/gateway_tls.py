@@ -63,7 +63,7 @@ def make_context(ca: Path | str | None, certificates: Mapping[str, str]) -> ssl.
         try:
             name = choose_name(certificate, address)
             context.load_verify_locations(cadata=certificate)
-        except ValueError, ssl.SSLError:  # then this gateway needs a known CA, like one of an older release
+        except ValueError, ssl.SSLError:  # then this gateway needs a known CA
             continue
         context.names[address] = name
     return context

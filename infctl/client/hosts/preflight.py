@@ -30,6 +30,7 @@ from infctl.config.security.people import PEOPLE_FILE
 from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, StoreUnavailable, UsageError
 from infctl.domain.ids import check_name
 from infctl.store.keys import Keys
+from infctl.store.releases import UPGRADE_HINT, describe_old_programs, refuse_old_programs
 
 _CONTROL_PORTS = (ETCD_PORT, ETCD_PEER_PORT, NODE_PORT, JOIN_PORT, ADMIN_PORT, PEER_PORT, CLIENT_PORT)
 _CONTROL_FILES = ("ca.key", "operator.token", "viewer.token", "api.key", "gateway.yaml", "keys.yaml", "access.json")
@@ -65,6 +66,8 @@ async def check_host(state: HostState, warn: Callable[[str], None]) -> None:
         raise ConfigError("this host does not run systemd", hint="use infctl serve, or docs/operate/containers.md")
     if read_state() is None:
         await _check_unused(state)
+    elif not state.unfinished:
+        await check_releases(state, warn)
     if state.is_control:
         for warning in etcd_member.find_programs().warnings:
             warn(f"warning: {warning}")
@@ -106,6 +109,9 @@ def listen_as_member(state: HostState) -> Iterator[None]:
 
 
 async def check_cluster(state: HostState, reply: Reply) -> None:
+    controls = {f"the control host {address}": reply.version for address in reply.cluster.controls}
+    if problem := describe_old_programs(controls):
+        raise ConfigError(problem, hint=UPGRADE_HINT)
     versions = {"infctl": (__version__, reply.version)}
     if state.is_control:
         versions["etcd"] = (etcd_member.find_programs(reply.etcd_version).version_text, reply.etcd_version)
@@ -124,6 +130,15 @@ async def is_open(address: str, port: int) -> bool:
         return False
     writer.close()
     return True
+
+
+async def check_releases(state: HostState, warn: Callable[[str], None]) -> None:
+    """Raise ConfigError if the cluster's running programs are too old for this release."""
+    store = EtcdStore(state.cluster.endpoints, tls=tls_files("daemon"))
+    try:
+        await refuse_old_programs(store, Keys(state.cluster.name), warn)
+    finally:
+        await store.close()
 
 
 async def check_registered(state: HostState) -> None:

@@ -71,8 +71,6 @@ async def _choose_hosts(
     for host in sorted(await list_identities(store, keys), key=lambda host: (host.kind != CONTROL, host.name)):
         if host.report is None or host.is_removed or not (with_workers or host.kind == CONTROL):
             continue
-        if host.report.settings is None:
-            raise Conflict(f"{host.subject} has infctl {host.report.version}, which ignores them", hint=_UPGRADE_HINT)
         if await store.get(keys.node_lease(host.name)):
             hosts.append(host)
         else:

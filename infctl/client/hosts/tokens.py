@@ -29,7 +29,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     controls: list[str]
     ca_digest: bytes
     secret: str
-    gateway_names: list[str] = []  # they outlast the addresses; 0.4.0 neither writes nor reads them
+    gateway_names: list[str] = []  # they outlast the addresses
 
     @property
     def text(self) -> str:

@@ -27,6 +27,7 @@ async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_r
     """Raises InfctlError or OSError."""
     if state.unfinished:
         raise Conflict(f"infctl cluster {state.unfinished} has not finished here", hint="run it again")
+    await preflight.check_releases(state, on_progress)
     if not state.is_control:
         await _check_controls(state)
     # The agent grants the roles that the new daemons need, and a newer gateway works with older node daemons.
@@ -42,7 +43,7 @@ async def upgrade(state: HostState, on_progress: Callable[[str], None], *, dry_r
     installation.link_command(python)
     if state.is_control:
         await _upgrade_etcd(state, on_progress)
-        await people.end_watches()  # earlier releases left those of deleted people open
+        await people.end_watches()  # 0.5.0 left those of deleted people open
         await sudo_user.log_in(state, python, on_progress, is_new_host=False)
     on_progress(f"node/{state.name} runs infctl {__version__}")
 
@@ -70,7 +71,7 @@ async def _check_controls(state: HostState) -> None:
     for address in state.cluster.controls:
         with contextlib.suppress(NodeUnreachable):
             reply = await api.call([address], (FOLDER / "ca.pem").read_text(), "info")
-            if Version(reply.version or "0") < Version(__version__):  # 0.4.0 does not say
+            if Version(reply.version or "0") < Version(__version__):
                 raise Conflict(
                     f"the control host {address} has an older infctl", hint="upgrade the control hosts first"
                 )

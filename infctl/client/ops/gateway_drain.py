@@ -90,7 +90,4 @@ async def read_drainable(store: Store, keys: Keys, target: str) -> Snapshot:
     if record.replaced_by:
         message = f"{target} has been replaced, and exits once its streams have finished"
         raise Conflict(message, reason="Refused", hint=f"name gateway/{record.replaced_by} instead")
-    if record.drained is None:
-        message = f"{target} runs infctl {record.version or '0.1.0'}, which cannot drain gateways"
-        raise Conflict(message, reason="Refused", hint="remove it from the load balancer by hand")
     return snapshot

@@ -13,7 +13,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, NotFound
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
-from infctl.store.gateway_workers import group_workers, merge_workers
+from infctl.store.gateway_workers import group_workers
 from infctl.store.keys import Keys
 from infctl.store.records.access import CONTROL
 from infctl.view.state.intents import open_intents
@@ -59,9 +59,6 @@ async def drain_host_gateway(
     if (plan := await plan_host_gateway(store, keys, node, targets)) is None or plan.left_alone:
         return plan.left_alone if plan else "it is not running"
     grace = min(BALANCER_SECONDS, deadline / 2)
-    records = merge_workers((await read_prefixes(store, keys, ("gateways",))).gateways)
-    if (record := records.get(target.partition("/")[2])) and not record.reads_drain_grace:
-        deadline = grace  # or clients that keep sending would hold the drain until its deadline
     parameters = {"deadline_s": deadline, "grace_s": grace}
     written = await put_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, parameters)
     # Of two commands that drain the last two gateways, at least one now sees the other's intent.

@@ -26,12 +26,10 @@ TASK_SECONDS = 24 * 3600.0  # the longest download of a launch, too
 
 def choose_nodes(snapshot: Snapshot, names: Sequence[str], selector: Mapping[str, str]) -> list[str]:
     """Return the named nodes, or all that run and match. Raises NotFound."""
-    able = [
-        node for node, lease in sorted(snapshot.node_leases.items()) if lease.models and node in snapshot.node_status
-    ]
+    able = sorted(snapshot.node_leases.keys() & snapshot.node_status.keys())
     names = [name.removeprefix("node/") for name in names]
     if unable := [name for name in names if name not in able]:
-        raise NotFound(f"node/{unable[0]} has no running daemon of release 0.4 or later", hint="infctl get nodes")
+        raise NotFound(f"node/{unable[0]} has no running daemon", hint="infctl get nodes")
     nodes = [node for node in names or able if carries(snapshot.node_status[node].labels, selector)]
     if not nodes:
         raise NotFound("no running node matches", hint="infctl get nodes")

@@ -1,7 +1,7 @@
 """Embedding and rerank engines, which one `/generate` kills (ADR 25).
 
 An engine's task is the name of the only API that it serves, or "" if it generates text. Its endpoint has the task as
-its role, because older gateways send nothing to a role that they do not know.
+its role, so that no generation is routed to it.
 """
 
 import re

@@ -23,15 +23,16 @@ class TokenRecord(Record, frozen=True, kw_only=True):
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     """What a host's agent last said. Times are epoch seconds.
 
-    `settings` has the values that hosts should have in common, and is None from 0.4.0. `settings_id` names the
-    cluster's settings that the host has last tried. `overridden` are the keys of its own files that those override.
+    `settings` has the values that hosts should have in common, and is None if 0.4.0 stored it. `settings_id`
+    names the cluster's settings that the host has last tried. `overridden` are the keys of its own files that those
+    override.
     """
 
     version: str = ""
     certificates: dict[str, float] = {}  # when each expires
     snapshot_at: float = 0.0
     snapshot_problem: str = ""
-    snapshot_seconds: float = 0.0  # the interval; 0.4.0 did not report it
+    snapshot_seconds: float = 0.0  # the interval
     settings: dict[str, str] | None = None
     settings_id: str = ""
     settings_problem: str = ""

@@ -28,13 +28,14 @@ class NodeLease(Record, frozen=True, kw_only=True):
     engines_at: str = ""
     version: str = ""
     started_at: str = ""
-    content_revisions: bool = False  # False: a daemon that knows only legacy revisions
-    kv_events: bool = False  # it follows `LaunchPlan.kv_events`
-    engine_plugin: bool = False  # it follows `LaunchPlan.engine_plugin`
-    kv_store: bool = False  # it follows `LaunchPlan.kv_store`
-    kv_slices: bool = False  # it follows `LaunchPlan.kv_slices`
-    images: bool = False  # it follows `GroupSpec.image`
-    models: bool = False  # it follows `WantedModels` and `ModelTask`, and pulls weights as it does images
+    # Only 0.5.0 reads these. It gives a node without them no groups, or launches with fewer features.
+    content_revisions: bool = False
+    kv_events: bool = False
+    engine_plugin: bool = False
+    kv_store: bool = False
+    kv_slices: bool = False
+    images: bool = False
+    models: bool = False
 
 
 class NodeStatus(Record, frozen=True, kw_only=True):
@@ -202,7 +203,7 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     hosts: list[Host] = msgspec.field(default_factory=list)
     role: str = "unified"
     engine: str = "sglang"
-    python: str | None = ""  # None with an image, so that 0.2.0 cannot read the spec and run it without one
+    python: str | None = ""  # None with an image
     image: ImageSpec | None = None
     model_path: str
     tokenizer: str = ""
@@ -304,7 +305,7 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     kv_events: bool = False  # the engine publishes KV events to the owner
     engine_plugin: bool = False  # all ranks load it, or they would disagree about a replay
     kv_store: KvStore | None = None  # all ranks use it, or none
-    kv_slices: bool = False  # all ranks cut slices, fill gaps in the store and let SGLang choose its page size
+    kv_slices: bool = False  # only 0.5.0 reads it, and would start its ranks with another page size without it
 
 
 class RankPart(Record, frozen=True, kw_only=True):
@@ -440,11 +441,11 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     hang_seconds: float = 300.0  # `spec.health.hangSeconds` of the launch
     # sent with every request, so that KV in shared storage belongs to one model identity; "": no shared storage
     cache_salt: str = ""
-    # the revision that the first release computes for the same files; "": `revision` is that one
+    # the revision under which 0.1.0 stored streams and exports for the same files
     legacy_revision: str = ""
     rank_stopped: bool = False  # a signal has stopped a rank, so the engine is not working on any request
     replicas: int = 1  # data-parallel ones, each with its own prefix cache
-    attention_ranks: int = 1  # likewise; not in `replicas`, or 0.2.0 would send a prefill rank to a decode worker
+    attention_ranks: int = 1  # likewise, within each replica
     kv_feed: bool = False  # `read_api` serves the launch's block hashes
     incremental_output: bool = False  # the group's spec has --incremental-streaming-output, which gateways apply
     http_options: HttpOptions = HttpOptions()
@@ -472,7 +473,7 @@ class Secret(Record, frozen=True, kw_only=True):
 
     launch: str
     api_key: str
-    admin_key: str = ""  # for its admin routes; "": `api_key` opens those too, as up to 0.3.0
+    admin_key: str = ""  # for its admin routes; "": `api_key` opens those too
 
 
 class FaultNotice(Record, frozen=True, kw_only=True):
@@ -555,7 +556,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     started_at: str = ""
     updated_at: str = ""
     deadline_at: str = ""
-    # if set, the stream has no deadline and may go this many seconds without a token; only 0.1.0 reads `deadline_at`
+    # if set, the stream has no deadline and may go this many seconds without a token
     no_progress: float = 0.0
     capabilities: list[str] = msgspec.field(default_factory=list)  # that a worker needs to continue it
     regenerated_from: int | None = None  # the earliest position of a takeover from Valkey, which may have lost tokens

@@ -79,8 +79,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     queued: int = 0
     open_requests: int = 0  # HTTP requests, also those that are still being uploaded or prepared
     open_migrations: int = 0  # `migrate` intents that it is working on
-    drained: bool | None = None  # None: its release cannot be drained
-    reads_drain_grace: bool = False  # it follows a drain's `grace_s`
+    drained: bool | None = None
     start_problem: str = ""  # why it could not start again
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     worker_of: str = ""  # the gateway, if this is the record of one of its several workers
@@ -88,8 +87,10 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     demands: dict[str, list[tuple[int, int, float]]] = msgspec.field(default_factory=dict)  # `Demand`s by model
     poison: dict[str, PoisonCounts] = msgspec.field(default_factory=dict)  # by model
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
-    model_use: dict[str, ModelUse] | None = None  # of the models that may sleep; None: its release wakes none
+    model_use: dict[str, ModelUse] | None = None  # of the models that may sleep
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`
+    # Only 0.5.0 reads these. Without them it cuts a drain short, and stores long prompts whole.
+    reads_drain_grace: bool = False
     reads_split_records: bool = False
     snapshot_revision: int = 0
     snapshot_age_ms: float = 0.0

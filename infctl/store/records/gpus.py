@@ -32,7 +32,7 @@ class GpuRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     `held`: no launch may start on it; `check_due`: only because a hardware canary must pass first. `groups` use it.
     `recovery_action` is the driver's, or -1 if unknown. `default_rank` is the local rank that uses it in a group that
-    names no GPUs: -1 for none, None from an older daemon.
+    names no GPUs: -1 for none, None if the record does not say.
     """
 
     name: str

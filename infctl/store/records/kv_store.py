@@ -22,7 +22,7 @@ class KvUse(StrEnum):
 class KvStore(msgspec.Struct, frozen=True, kw_only=True):
     """`max_age`: how long an unused block is kept. `timeout`: how long one read may take before engines compute.
 
-    `size_mib` is 0 for a store in memory, which each host sizes by itself. An older daemon then stores nothing.
+    `size_mib` is 0 for a store in memory, which each host sizes by itself.
     """
 
     path: str

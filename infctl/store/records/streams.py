@@ -10,11 +10,6 @@ import msgspec
 from infctl.domain.parsing.deltas import StoredDelta
 from infctl.store.codec import Record
 
-# Appended to `surface` for a request that 0.1.0 would continue wrongly. It takes over no request of an unknown API.
-STATEFUL = "+state"
-DELTAS = "+deltas"  # likewise for 0.2.0: the engine parses the output, or the client gets incremental frames
-MEDIA = "+media"  # likewise for 0.3.0: the plugin prepares the media, or they are not only images
-
 
 class Prompt(msgspec.Struct, frozen=True, kw_only=True):
     """An additional prompt of a batch request; `PromptRecord` holds the first."""
@@ -48,7 +43,7 @@ class PromptRecord(Record, frozen=True, kw_only=True):
 
     @property
     def api(self) -> str:
-        return self.surface.removesuffix(MEDIA).removesuffix(DELTAS).removesuffix(STATEFUL)
+        return self.surface.partition("+")[0]  # releases up to 0.5.0 stored suffixes, as in `chat+state+deltas`
 
 
 class SegmentRecord(Record, frozen=True, kw_only=True):

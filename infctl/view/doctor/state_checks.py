@@ -11,6 +11,7 @@ from infctl.domain.request.phases import TERMINAL
 from infctl.store.gateway_workers import merge_workers
 from infctl.store.records.access import Identity
 from infctl.store.records.cluster import EndpointRecord
+from infctl.store.releases import UPGRADE_HINT, describe_old_programs
 from infctl.store.stamp import ms_of, text_of
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import MAX_NAMES, some_of
@@ -120,6 +121,8 @@ def check_versions(snapshot: Snapshot, own_version: str, identities: Sequence[Id
         (f"gateway/{name}", gateway.version) for name, gateway in sorted(merge_workers(snapshot.gateways).items())
     ]
     reported += [(f"the agent of {host.subject}", host.report.version) for host in identities if host.report]
+    if problem := describe_old_programs(dict(reported)):
+        return Check("versions", "bad", problem, UPGRADE_HINT)
     for component, version in reported:
         versions.setdefault(version or "unknown", []).append(component)
     if len(versions) == 1:

@@ -1,6 +1,6 @@
 """Shows what recoveries cost the streams that did not move, for `infctl explain` and `infctl slo`.
 
-A fault without a measurement is left out, never shown as free: an older gateway may have recorded it.
+A fault without a measurement is left out, never shown as free.
 """
 
 from collections.abc import Iterable

@@ -42,7 +42,7 @@ def group_created(snapshot: Snapshot, name: str) -> str:
 
 
 def group_restarts(snapshot: Snapshot, name: str) -> int | None:
-    """Return the number of launches after the first; a daemon of 0.1.0 counts only since its own start."""
+    """Return the number of launches after the first; a record of 0.1.0 counts only since its daemon's start."""
     status = snapshot.group_status.get(name)
     generation = snapshot.generations.get(name)
     if generation is None or not generation.created_at:

@@ -4,8 +4,6 @@ import asyncio
 
 import pytest
 
-from infctl.store.codec import decode
-from infctl.store.records.streams import PromptRecord
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.fakes.scripted_engines import WORD
 
@@ -178,12 +176,3 @@ async def test_no_restart_after_a_reader_saw_tokens(stage):
     await stage.kill(first)
     assert (await task)[1]["error"]["type"] == (await reader).error["type"] == "not_recoverable"
     assert not second.generated
-
-
-async def test_an_older_gateway_cannot_take_over_a_grammar(stage):
-    first = await stage.add(**CAPABLE)
-    name, task = await start_held(stage, first, GRAMMAR, **{"x-infctl-resume": "on"})
-    stored = await until(lambda: stage.cluster.store.get(stage.cluster.keys.prompt(name)), 20, "it is journalled")
-    assert decode(PromptRecord, stored.value).surface not in ("chat", "completion", "generate")
-    first.flowing.set()
-    assert is_whole(await task)

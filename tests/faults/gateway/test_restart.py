@@ -6,7 +6,6 @@ import signal
 import socket
 import subprocess
 from collections.abc import AsyncIterator
-from typing import Any
 
 import aiohttp
 import openai
@@ -239,17 +238,14 @@ async def test_a_drain_waits_for_a_request_that_is_still_being_uploaded(site: Si
     assert (await cli("undrain", "gateway/edge"))[0] == 0
 
 
-@pytest.mark.parametrize(
-    ("fields", "why"), [({}, "cannot drain gateways"), ({"drained": False, "replaced_by": "x"}, "has been replaced")]
-)
-async def test_a_drain_that_nobody_would_execute_is_refused(workers: Engines, fields: dict[str, Any], why: str) -> None:
+async def test_a_drain_that_nobody_would_execute_is_refused(workers: Engines) -> None:
     cluster = workers.cluster
-    record = GatewayRecord(gateway="other", incarnation="i", url="", **fields)
+    record = GatewayRecord(gateway="other", incarnation="i", url="", drained=False, replaced_by="x")
     lease = (await cluster.store.grant(120)).id
     await cluster.store.put(cluster.keys.gateway("other"), encode(record), lease=lease)
     code, _, err = await cluster.cli("drain", "gateway/other", "--yes")
     await cluster.store.revoke(lease)
-    assert code == 6 and why in err
+    assert code == 6 and "has been replaced" in err
 
 
 async def test_an_undrain_cancels_a_drain(site: Site) -> None:

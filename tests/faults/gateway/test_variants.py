@@ -155,21 +155,6 @@ async def test_a_takeover_keeps_variant_and_salt(stage: Stage) -> None:
     assert first["cache_salt"] == second["cache_salt"] != "weights"
 
 
-@pytest.mark.parametrize("from_old", [True, False])
-async def test_streams_move_between_old_and_new_records_of_the_same_files(stage: Stage, from_old: bool) -> None:
-    legacy = f"sizes-{from_old}"
-    tuned_files = write_tokenizer(stage.cluster.folder / "tuned")
-    tuned = await stage.add(tuned_files, revision="tuned", legacy_revision=legacy)
-    old = {"revision": legacy}
-    new = {"revision": "base", "legacy_revision": legacy}
-    first = await stage.add(**(old if from_old else new))
-    seen, task = await begin(stage, first, 3)
-    await stage.kill(first)
-    second = await stage.add(**(new if from_old else old))
-    await task
-    assert (seen.text, seen.error, len(second.generated), tuned.generated) == (WORD * 10, None, 1, [])
-
-
 async def test_truncation_and_padding_of_a_tokenizer_never_apply(stage: Stage) -> None:
     truncation = {"direction": "Right", "max_length": 512, "strategy": "LongestFirst", "stride": 0}
     padding = {"strategy": {"Fixed": 512}, "direction": "Right", "pad_id": 0, "pad_type_id": 0, "pad_token": "<|pad|>"}

@@ -135,7 +135,7 @@ async def post(cluster: Cluster, group: str, path: str, body: dict[str, Any], *,
         return await response.json()
 
 
-async def test_adopted_0_1_0_launch_learns_revision_and_limit(cluster: Cluster, tmp_path: Path) -> None:
+async def test_launch_is_adopted_from_a_state_file_of_0_1_0(cluster: Cluster, tmp_path: Path) -> None:
     await start(cluster, "old", write_sharded_model(tmp_path, b"old"), ["--max-total-tokens", "300"])
     (before,) = await cluster.ready("old")
     cluster.processes["noded"].send_signal(signal.SIGKILL)
@@ -153,11 +153,10 @@ async def test_adopted_0_1_0_launch_learns_revision_and_limit(cluster: Cluster, 
 
     async def read_complete_endpoint() -> EndpointRecord | None:
         endpoint = await cluster.endpoint("old")
-        return endpoint if endpoint and endpoint.legacy_revision else None
+        return endpoint if endpoint and endpoint.context_length == 300 else None
 
-    after = await until(read_complete_endpoint, 60, "the endpoint has both revisions")
-    assert (after.launch, after.context_length) == (before.launch, 300)
-    assert (after.revision, after.legacy_revision) == (before.revision, before.legacy_revision)
+    after = await until(read_complete_endpoint, 60, "the endpoint has the engine's limit")
+    assert (after.launch, after.revision) == (before.launch, before.legacy_revision)
     await cluster.ready("old")
     assert (await chat(cluster))[0] == 200
     assert (await cluster.status("old")).reason == ""

@@ -21,7 +21,9 @@ async def test_groups_start_without_controller(tmp_path: Path) -> None:
         (other,) = cluster.daemons.keys() - {leader}
         await store.put(keys.controller_pause, encode(ControllerPause()))
         await store.put(keys.group_spec("old"), encode(cluster.template(name="old", pool="tiny", node=other)))
-        await until(lambda: store.get(keys.group_status("old")), 60, "a group written as 0.1.0 does is noticed")
+        await until(
+            lambda: store.get(keys.group_status("old")), 60, "a group written without a notification is noticed"
+        )
 
         cluster.daemons[leader].signal(signal.SIGSTOP)
         try:

@@ -34,6 +34,7 @@ from infctl.store.records.cluster import (
 from infctl.store.records.controller import Leader, PoolStatus
 from infctl.store.records.gpus import GpuRecord
 from infctl.store.records.intents import Hold, Intent, IntentStatus
+from infctl.store.records.models import ModelCopy, ModelReport
 from infctl.store.spec_hash import template_hash
 from infctl_daemon.controller import driver, election, service
 from infctl_daemon.controller.service import Controller
@@ -119,12 +120,13 @@ class MemoryCluster:
     def events(self) -> Counter[str]:
         return Counter(event.kind for event in self.all(EventRecord, K.events).values())
 
-    async def add_node(self, name: str, gpus: int, *, current: bool = True) -> None:
+    async def add_node(self, name: str, gpus: int) -> None:
         lease = self.leases[name] = (await self.store.grant(3600)).id
-        record = NodeLease(node=name, boot_id="b", incarnation="i", content_revisions=current)
+        record = NodeLease(node=name, boot_id="b", incarnation="i")
         devices = [GpuRecord(name=f"gpu{n}", pci=f"0{n}", index=n, uuid=f"GPU-{n}", state="ok") for n in range(gpus)]
         await self.store.put(K.node_lease(name), encode(record), lease=lease)
-        await self.store.put(K.node_status(name), encode(NodeStatus(node=name, gpus=devices)))
+        models = ModelReport(copies=[ModelCopy(model="/m", is_complete=True)])
+        await self.store.put(K.node_status(name), encode(NodeStatus(node=name, gpus=devices, models=models)))
 
     def start(self, node: str) -> Connection:
         connection: Any = Connection(self.store)

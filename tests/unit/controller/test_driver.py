@@ -173,12 +173,3 @@ async def test_many_lost_nodes_are_replaced_one_by_one(monkeypatch: pytest.Monke
         await cluster.plans("n1")
         assert cluster.all(Leader, K.controller_leader)[""].blocked
         assert [cluster.events()[f"group.{kind}"] for kind in ("created", "fenced", "removed")] == [3, 0, 0]
-
-
-async def test_no_placement_on_0_1_0_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with memory_cluster(monkeypatch, 0) as cluster:
-        await cluster.add_node("old", 1, current=False)
-        await cluster.apply(1)
-        await cluster.until(lambda: cluster.events()["pool.unplaced"], "it says so")
-        assert cluster.status is not None and not cluster.groups
-        assert "upgrade" in cluster.status.roles["unified"].why_unplaced["old"]

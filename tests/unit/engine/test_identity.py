@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import re
-from dataclasses import replace
 from itertools import accumulate, pairwise
 from pathlib import Path
 
@@ -104,18 +103,8 @@ def test_a_digest_pinned_under_the_first_release_still_verifies(
         (model / "model.safetensors.index.json").write_text("{}")
     identified = identify(str(model), stated=pinned)
     assert identified.legacy.startswith(pinned) and identified.published == content_revision(model)
-    assert identify(str(model), need_legacy=True).legacy == identified.legacy
-    # unless it would be slow
+    # without a pin it is computed only where that is quick
     assert identify(str(model)).legacy == (identified.legacy if index else identified.content)
-
-
-def test_adopted_launch_needs_unchanged_files(model: Path) -> None:
-    new = identify(str(model))
-    old = replace(new, revision=new.legacy, content="", legacy="")
-    written = (model / "model.safetensors").stat().st_ctime
-    identified = identity.with_content(old, model, "", written + 1, "")
-    assert (identified.revision, identified.published, identified.legacy) == (new.legacy, new.content, new.legacy)
-    assert identity.with_content(old, model, "", written - 1, "") == old
 
 
 def test_the_canarys_prompt_is_neither_truncated_nor_padded(tmp_path: Path) -> None:

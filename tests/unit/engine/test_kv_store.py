@@ -110,7 +110,7 @@ def test_a_damaged_block_is_a_miss_and_is_written_again(folder, damage, reason):
     assert (save(tier), load(tier)) == (4, 4)
 
 
-def test_blocks_are_shared_with_release_0_2(folder):
+def test_blocks_of_release_0_2_are_read(folder):
     save(tier := rank(folder))
     copy = copy_of(folder, "k1")
     seal = struct.pack("<8s32sQI", b"infctlK1", copy.parent.name.encode(), SIZE, zlib.crc32(kv_of("k1")))
@@ -266,13 +266,6 @@ def test_removal_leaves_what_infctl_did_not_write(folder):
     (folder / "notes").unlink()
     sweep(Order(str(folder), clean=True, drop=["*"], remove=True))
     assert not folder.exists()
-
-
-def test_a_group_with_an_older_host_gets_its_arguments():
-    settings = Settings("/kv", IDENTITY, "a-1", 1, 1.0)
-    new, old = (kv_store.arguments(SPEC, settings, has_older_host=is_old) for is_old in (False, True))
-    assert (new[-2:], old[-2:]) == (("--hybrid-cache-checkpoints-level", "3"), ("--page-size", "64"))
-    assert '"infctl_fills_gaps": false' in old[-3]
 
 
 @pytest.mark.parametrize("fault", [shutil.rmtree, lambda folder: folder.chmod(0o750)])

@@ -33,7 +33,7 @@ MAX_TRIES = 20  # of a change that loses a race
 
 @dataclass(eq=False)
 class BlockStore:
-    """Its methods raise StoreError. `has_old_peers` tells whether some gateway cannot read split records.
+    """Its methods raise StoreError.
 
     Keys older than `min_revision` were left in etcd at a switch to Valkey, and cannot be built on.
     """
@@ -41,7 +41,6 @@ class BlockStore:
     store: RequestStore
     keys: Keys
     budget: StorageBudget
-    has_old_peers: Callable[[], bool] = lambda: False
     min_revision: int = 0
     is_shard_down: Callable[[str], bool] = lambda key: False
 
@@ -49,7 +48,7 @@ class BlockStore:
         self, key: str, kind: type[PromptRecord | ResponseRecord], content: Content, ttl: float, *, started: bool
     ) -> bytes:
         """Store the blocks for at least `ttl` seconds, and return the value that the caller must write at `key`."""
-        if content.size <= (MAX_BYTES if self.has_old_peers() else BLOCK_BYTES):
+        if content.size <= BLOCK_BYTES:
             whole = encode(join(kind, content))
             if len(whole) <= MAX_BYTES:
                 return whole

@@ -10,9 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from infctl.domain.model import CONTINUED, Contract
-from infctl.domain.request.replay import required
 from infctl.store.records.cluster import EndpointRecord
-from infctl.store.records.streams import DELTAS, MEDIA, STATEFUL, Prompt, PromptRecord
+from infctl.store.records.streams import Prompt, PromptRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.split_record import BLOCK_IDS
 from infctl_daemon.gateway.protocols.registry import APIS
@@ -23,7 +22,7 @@ from infctl_daemon.gateway.request.validation import validate_all
 MAX_CHOICES = 100  # a takeover rewrites their records in one transaction
 MAX_LOGPROBS = 64  # per token
 MAX_PROMPT_LOGPROBS = 8 * 1024  # per prompt
-DEFAULT_SEED = 42  # SGLang's own in deterministic mode; older gateways counted from it and stored no seed
+DEFAULT_SEED = 42  # SGLang's own in deterministic mode; a record without a seed counts from it
 
 
 class UnreadablePromptRecord(Exception):
@@ -71,16 +70,9 @@ def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *
         Prompt(ids=_unpack(job.prompt_ids), text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
         for job in jobs[:: batch.per_prompt]
     ]
-    surface = prepared.api
-    if any(required(job.sampling) or job.request.images for job in jobs):
-        surface += STATEFUL
-    if batch.incremental or jobs[0].request.parser_state:
-        surface += DELTAS
-    if jobs[0].request.media_prompt or any(item.kind != "image" for item in jobs[0].request.images):
-        surface += MEDIA
     return PromptRecord(
         stream=request_id,
-        surface=surface,
+        surface=prepared.api,
         created=created,
         ids=first.ids,
         text=first.text,

@@ -93,7 +93,6 @@ class GenerationJob:
     cached_details: dict[str, Any] | None = None  # the same by cache tier
     sliced: int = 0  # prompt tokens that slices have put into the cache since
     meta: dict[str, Any] | None = None  # the engine's last `meta_info`, if it finished at this gateway
-    tokenizer_path: str = ""  # on its latest worker; see `Revisions`
     image_tokens: int = 0  # what the engine adds to `prompt_ids`; the request's estimate until the first token
     media_tokens: dict[str, int] | None = None  # the engine's counts by kind, under their names in `usage`
     deltas: list[TokenDeltas] = dataclasses.field(default_factory=list)  # by token, if the engine parses the output

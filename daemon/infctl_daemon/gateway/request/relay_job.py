@@ -15,7 +15,7 @@ from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_a
 BYTES_PER_TOKEN = 4  # typical of English text
 NOT_LISTED = (
     "no engine offers it to clients; check the method and path, "
-    "and that the model has a unified group with the engine plugin, launched by an infctl newer than 0.3.0"
+    "and that the model has a unified group with the engine plugin"
 )
 
 

@@ -92,7 +92,7 @@ class RemoteCanceller:
             latest = await read_streams(self._request_store, self._keys, request_id)
         except StoreError:
             latest = []  # the owner has confirmed, so the cancel has not failed
-        # a gateway of release 0.1.0 confirms before it writes the record, and so may one whose writes are slow
+        # a gateway whose writes are slow may confirm before it has written the record
         return {"id": request_id, "state": latest[0].state if latest and latest[0].state in TERMINAL else "CANCELLED"}
 
     async def find_unlisted_owners(self, request_id: str) -> list[str]:

@@ -40,7 +40,7 @@ class _Serving(msgspec.Struct):
     node: str
     launch: str
     over: bool
-    fault: FaultNotice | None = None  # daemons up to 0.4.0 send none
+    fault: FaultNotice | None = None
 
 
 _decoder = msgspec.json.Decoder(_Serving)

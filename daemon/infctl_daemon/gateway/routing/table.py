@@ -23,7 +23,6 @@ from infctl.domain.routing.pairs import PairState
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.domain.routing.queues.peer_load import PeerLoad
 from infctl.domain.routing.queues.slots import MeanStream
-from infctl.domain.routing.revisions import Revisions
 from infctl.domain.routing.spares import Spares, with_standby
 from infctl.domain.routing.trial import TrafficShare
 from infctl.store.records.cluster import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
@@ -86,7 +85,6 @@ class RoutingTable:
         self.on_capacity: Callable[[], None] = lambda: None
         self._candidates: tuple[object, Candidates] | None = None  # with its time-dependent inputs
         self._next_expiry = math.inf  # of a verdict that the candidates reflect
-        self.revisions = Revisions()
         self.prefixes = PrefixIndex()
         self.speeds = DecodeSpeeds()
         self.mean_streams: dict[str, MeanStream] = defaultdict(MeanStream)  # by model
@@ -114,8 +112,6 @@ class RoutingTable:
     def _current_view(self, record: EndpointRecord, now: float) -> Endpoint:
         view = self._views[record.group]
         launch = record.launch
-        if (revision := self.revisions.resolve(record.revision, record.tokenizer)) != view.revision:
-            view = replace(view, revision=revision)
         if (limit := self.cluster_load.limits.get(launch)) is not None:
             view = replace(view, max_running=limit, max_queued=0, gateways=1)
         return self.health_of(launch).apply_to(view, now)
@@ -387,7 +383,6 @@ class RoutingTable:
         caches = max(1, record.replicas * record.attention_ranks)
         self.prefixes.add(self._views[record.group], caches, record.cache_salt, record.kv_tokens, record.cache_tokens)
         self.longest_context = max(self.longest_context, record.context_length)
-        self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:
             self.unverified.settle(record.launch)
             self._set_health(record.launch, replace(self.health_of(record.launch), has_ended=False))

@@ -1,7 +1,7 @@
 """The variants (revision and tokenizer) that serve a model, and which of them a new request should try first."""
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -10,7 +10,7 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import answering, by_variant, longest_context
 from infctl.domain.routing.selection import NoRoute, why_not
-from infctl.store.records.cluster import HttpOptions, StreamRecord
+from infctl.store.records.cluster import EndpointRecord, HttpOptions, StreamRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -71,8 +71,7 @@ class Variants:
         digest = stream.tokenizer_digest
         endpoints = [endpoint for endpoint in table.endpoints() if endpoint.model == stream.model]
         readable = [endpoint for endpoint in endpoints if digest in ("", endpoint.tokenizer_digest)]
-        first_worker = table.record(stream.launch)
-        revision = table.revisions.resolve_stored(stream.revision, first_worker.tokenizer if first_worker else "")
+        revision = resolve_legacy(stream.revision, filter(None, (table.record(each.launch) for each in readable)))
         if variants := by_variant(endpoint for endpoint in readable if revision in ("", endpoint.revision)):
             return self._describe_variant(next(iter(variants.values())))
         if ended and endpoints and (tokenizer := table.tokenizer(digest)) is not None:
@@ -91,12 +90,11 @@ class Variants:
         record = self._table.record(lead.launch)
         tokenizer = self._table.tokenizer(lead.tokenizer_digest)
         assert record is not None and tokenizer is not None  # it is routable
-        # An older daemon's launch does not know the engine's special tokens. Its prompts must not differ for that.
+        # A launch may not know the engine's special tokens. Its prompts must not differ for that.
         records = (record, *(self._table.record(endpoint.launch) for endpoint in endpoints))
         with_affixes = next((other for other in records if other and other.prompt_affixes is not None), record)
         record = replace(
             record,
-            revision=lead.revision,
             http_options=_shared_options([other.http_options for other in records if other]),
             eos_ids=with_affixes.eos_ids,
             prompt_affixes=with_affixes.prompt_affixes,
@@ -127,3 +125,12 @@ def _shared_options(options: Sequence[HttpOptions]) -> HttpOptions:
         logit_processors=all(other.logit_processors for other in options),
         labels=[label for label in options[0].labels if all(label in other.labels for other in options)],
     )
+
+
+def resolve_legacy(revision: str, records: Iterable[EndpointRecord]) -> str:
+    """Return the content revision for a stream that 0.1.0 stored under a legacy one, or else `revision` itself.
+
+    A fine-tune may have the legacy revision of its base model, so it must stand for a single content revision.
+    """
+    revisions = {record.revision for record in records if revision in (record.revision, record.legacy_revision)}
+    return revisions.pop() if revision and len(revisions) == 1 else revision

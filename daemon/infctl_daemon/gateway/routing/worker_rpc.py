@@ -165,8 +165,9 @@ class WorkerRpc:
         self, like: EndpointRecord, pin: str, tried_launches: set[str], failed_nodes: set[str]
     ) -> EndpointRecord | None:
         """Return an untried worker. Those on failed nodes come last, because a whole node may be dead."""
-        revision = self.table.revisions.resolve(like.revision, like.tokenizer)
-        untried = Requirements(like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(tried_launches))
+        untried = Requirements(
+            like.model, like.revision, like.tokenizer_digest, exclude_launches=frozenset(tried_launches)
+        )
         if failed_nodes:
             neighbours = {endpoint.launch for endpoint in self.table.endpoints() if endpoint.node in failed_nodes}
             elsewhere = replace(untried, exclude_launches=untried.exclude_launches | neighbours)

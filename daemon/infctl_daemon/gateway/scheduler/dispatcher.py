@@ -252,7 +252,6 @@ class Dispatcher(StreamObserver):
         transfer = None
         if prefill is not None:
             transfer = bind(rid, prefill, record, prompt.tokens if prompt.only_ids else 0, choice.replica)
-        job.tokenizer_path = record.tokenizer
         fields = _engine_fields(
             stream, choice, bootstrap_fields(prefill, transfer.room) if prefill and transfer else {}
         )

@@ -74,8 +74,6 @@ class PeerState:
         elif name in self._reports or len(self._reports) < MAX_PEERS:
             try:
                 record = decode(GatewayRecord, value)
-                if not record.reads_split_records:
-                    self._context.old_peer_seen_at = self._context.now()
                 if not record.stats.get("request_store"):
                     self._context.gateways_on_etcd.add(name)
             except BadRecord as error:

@@ -301,7 +301,6 @@ def pin(stream: Stream, served: ServedVariant) -> None:
     """Tie a stream to the variant that its prompt was made for."""
     revision, digest = served.variant
     stream.placement = replace(stream.placement, revision=revision, tokenizer_digest=digest, engine_version="")
-    stream.job.tokenizer_path = served.record.tokenizer
 
 
 def recovery_header(contracts: list[RecoveryContract]) -> str:

@@ -431,7 +431,7 @@ class Router:
             capabilities |= ROUTE_CAPABILITIES
         return Requirements(
             model=job.request.model,
-            revision=self._table.revisions.resolve(stream.placement.revision, job.tokenizer_path),
+            revision=stream.placement.revision,
             tokenizer_digest=stream.placement.tokenizer_digest,
             context_length=context_needed(job.sampling, job.prompt_tokens, len(stream.tokens), at_least=True),
             deterministic=stream.contract is Contract.EXACT,

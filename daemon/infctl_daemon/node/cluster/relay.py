@@ -1,4 +1,4 @@
-"""Notifies nodes of their groups and intents on behalf of writers that do not, such as release 0.1.0.
+"""Notifies nodes of their groups and intents on behalf of writers that do not, such as etcdctl.
 
 One daemon of the cluster runs this. It starts by notifying every node, which covers the time in which none did.
 """

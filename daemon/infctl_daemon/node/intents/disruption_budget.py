@@ -99,7 +99,7 @@ class DisruptionBudget:
 
 
 async def remove_ended_permits(store: Store, keys: Keys) -> None:
-    """Remove the permits that no longer count; daemons up to 0.3.0 would wait for them. Raises StoreError."""
+    """Remove the permits that no longer count, because their release was lost. Raises StoreError."""
     for kv in (await store.range(keys.disruptions)).kvs:
         with contextlib.suppress(BadRecord):
             stored = decode_stored(Disruptions, kv.value)

@@ -139,7 +139,6 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     launch.gate_port = state.gate_port
     launch.standby_inputs = state.standby_inputs
     launch.start_seconds = state.start_seconds
-    launch.has_older_host = launch.plan is not None and not launch.plan.kv_slices
     launch.checked = state.stage == "checked"
     canary = attach_engine(context, launch, model)
     canary.engine.task = state.task

@@ -1,4 +1,4 @@
-"""Queries a running engine for its parsers, version and settings, and fills in what an older daemon did not record."""
+"""Queries a running engine for its parsers, version and settings."""
 
 import asyncio
 import contextlib
@@ -11,13 +11,12 @@ import msgspec
 from infctl.domain.engine import settings as engine_settings
 from infctl.domain.engine.flags import value_of, values_of
 from infctl.domain.errors import NotReady, Rejected
-from infctl_daemon.engine import digests, identity, kv_store
+from infctl_daemon.engine import digests, kv_store
 from infctl_daemon.engine.client import Parsers
 from infctl_daemon.node.launch.state import Launch
 
 VERSION_ATTEMPTS = 6  # attempts of half a second each
 RETRY_DELAY = 0.1
-CONTENT_DEADLINE = 30.0  # for reading the files of an adopted launch
 
 
 async def learn_parsers(launch: Launch) -> None:
@@ -48,7 +47,6 @@ async def learn_settings(launch: Launch, inherited_env: Mapping[str, str], timeo
     An engine that answers with an error can still serve: its limit is then 0, which means that of config.json.
     """
     assert launch.engine is not None
-    await _learn_content(launch)
     try:
         settings = await launch.engine.settings(timeout)
         if launch.spec.engine_plugin:
@@ -93,23 +91,6 @@ def _read_stages(settings: dict[str, Any]) -> dict[str, float]:
         "graphs": sum(times.cuda_graph.values()),
     }
     return {stage: seconds for stage, seconds in stages.items() if seconds > 0}
-
-
-async def _learn_content(launch: Launch) -> None:
-    """Try once to find the content revision of a launch that an older daemon started."""
-    model = launch.model
-    spec = launch.spec
-    if model is None or model.content or launch.content_tried:
-        return
-    launch.content_tried = True
-    load_format = value_of(spec.engine_args, "--load-format") or ""
-    reading = asyncio.to_thread(
-        identity.with_content, model, Path(spec.model_path), spec.revision, launch.started, load_format
-    )
-    with contextlib.suppress(TimeoutError, OSError):
-        launch.model = await asyncio.wait_for(reading, CONTENT_DEADLINE)
-        if launch.canary is not None and launch.model.content:
-            await launch.canary.carry_over(launch.model)
 
 
 def loaded_contents(launch: Launch, scales: str, at: float) -> list[str]:

@@ -227,7 +227,7 @@ async def _wait_for_answer(launch: Launch, time_left: Callable[[], float]) -> bo
 
 async def _check_slices(launch: Launch, seconds: float) -> None:
     assert launch.engine is not None
-    if not launch.has_older_host and seconds >= 1:
+    if seconds >= 1:
         with contextlib.suppress(NotReady):
             launch.cuts_slices = await launch.engine.has_hooks(slices.NAME, min(seconds, capabilities.DEADLINE))
 

@@ -60,7 +60,7 @@ async def arguments(context: NodeContext, launch: Launch, build: Build, warn: Ca
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
     replicas = spec.dp * attention_ranks(spec.engine_args)
     settings = Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout, replicas)
-    return kv_store.arguments(spec, settings, has_older_host=launch.has_older_host)
+    return kv_store.arguments(spec, settings)
 
 
 async def _create_folder(context: NodeContext, launch: Launch) -> str:
@@ -79,10 +79,6 @@ def _find_obstacle(context: NodeContext, launch: Launch, build: Build) -> str:
         return "a store in memory needs a group on one host"
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
-    for host in launch.spec.placement[1:]:
-        lease = context.cluster.nodes.get(host.node)
-        if lease is None or not lease.kv_store:
-            return f"node/{host.node} runs an older infctl-noded"
     return kv_store.why_not(launch.spec, build.features)
 
 

@@ -16,10 +16,9 @@ import msgspec
 from infctl.domain.engine import cores
 from infctl.domain.engine.flags import TOKENIZER_PATH, rewritten, value_of
 from infctl.domain.engine.hub import choose_load_format
-from infctl.domain.errors import StartFailed, StoreError
+from infctl.domain.errors import StartFailed
 from infctl.domain.model import Role
-from infctl.store.codec import BadRecord, decode
-from infctl.store.records.cluster import GroupSpec, LaunchPlan, NodeLease, PoolSpec
+from infctl.store.records.cluster import GroupSpec, LaunchPlan, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import identity, kv_events, plugin
@@ -103,8 +102,9 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     if spec.role == Role.PREFILL:
         launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
     kv_event_args = _set_up_kv_events(context, launch, build, warn)
-    launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
-    launch.has_older_host = _has_older_host(context, launch)
+    launch.plugin_problem = plugin.why_off(spec)
+    if launch.node_rank and not (launch.plugin_problem or (launch.plan and launch.plan.engine_plugin)):
+        launch.plugin_problem = "the owner starts it without the plugin"
     kv_store_args = await kv_store.arguments(context, launch, build, warn)
     gate_args = gate.add_gate(context, launch) if context.is_standby and not launch.loads_early else ()
     _create_plan(launch, rendezvous)
@@ -143,39 +143,15 @@ def _set_up_kv_events(
     if spec.name in context.kv_events_failed:
         warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
         return ()
-    members = (context.cluster.nodes.get(host.node) for host in spec.placement[1:])
-    all_hosts_support_events = all(lease and lease.kv_events for lease in members)
-    if not all_hosts_support_events or not kv_events.should_publish(spec, launch.pool, build.features, sockets):
+    if not kv_events.should_publish(spec, launch.pool, build.features, sockets):
         return ()
     launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
 
 
-def _host_without_plugin(context: NodeContext, launch: Launch) -> str:
-    """Return why not all hosts of the launch can load the engine plugin, or ""."""
-    if launch.node_rank:
-        return "" if launch.plan is not None and launch.plan.engine_plugin else "the owner starts it without the plugin"
-    for host in launch.spec.placement[1:]:
-        lease = context.cluster.nodes.get(host.node)
-        if lease is None or not lease.engine_plugin:
-            return f"node/{host.node} ran an older infctl-noded at the launch"
-    return ""
-
-
-def _has_older_host(context: NodeContext, launch: Launch) -> bool:
-    if launch.plan is not None:
-        return not launch.plan.kv_slices
-    members = (context.cluster.nodes.get(host.node) for host in launch.spec.placement[1:])
-    return not all(lease and lease.kv_slices for lease in members)
-
-
 async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> ModelIdentity:
-    """Read the model's identity, and check it against the owner's plan if there is one. Raises StartFailed.
-
-    Older daemons know only the legacy revision. A launch in which one has a part is started under that revision.
-    """
+    """Read the model's identity, and check it against the owner's plan if there is one. Raises StartFailed."""
     plan = launch.plan
-    old_daemons = {name for name, lease in context.cluster.nodes.items() if not lease.content_revisions}
     folder = context.state_dir / "tokenizers"
     user = context.containers.user
     tokenizer = await tokenizer_for(
@@ -188,17 +164,13 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
         spec.revision,
         spec.context_length,
         load_format=choose_load_format(launch.spec.model_path, value_of(spec.engine_args, "--load-format") or ""),
-        need_legacy=not plan.content if plan else await _older_daemon_exists(context, spec),
         pins=[launch.pool.canary_revision],
     )
     if plan is None:
-        has_old_host = any(host.node in old_daemons for host in spec.placement)
-        return replace(model, revision=model.legacy) if has_old_host else model
-    local_revision = model.published if plan.content else model.legacy
-    owner_revision = plan.content or plan.revision
-    if local_revision != owner_revision:
+        return model
+    if model.published != plan.content:
         raise StartFailed(
-            f"the model here has revision {local_revision}, but the owner's has {owner_revision}",
+            f"the model here has revision {model.published}, but the owner's has {plan.content}",
             reason="WrongRevision",
         )
     return replace(model, revision=plan.revision)
@@ -225,17 +197,6 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
     eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))
     launch.model = replace(launch.model, eos_ids=eos_ids, prompt_affixes=tokens.prompt_affixes)
     return ""
-
-
-async def _older_daemon_exists(context: NodeContext, spec: GroupSpec) -> bool:
-    """Check for an older daemon anywhere in the cluster. That takes a full list, so skip it unless it saves minutes."""
-    try:
-        if await asyncio.to_thread(identity.legacy_is_cheap, Path(spec.model_path)):
-            return False
-        kvs = (await context.store.range(context.keys.nodes)).kvs
-        return any(not decode(NodeLease, kv.value).content_revisions for kv in kvs if kv.key.endswith("/lease"))
-    except OSError, StoreError, BadRecord:
-        return True  # unknown (R5)
 
 
 def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) -> Canary:
@@ -290,7 +251,7 @@ def _create_plan(launch: Launch, rendezvous: int) -> None:
         kv_events=launch.kv_feed is not None,
         engine_plugin=not launch.plugin_problem,
         kv_store=launch.pool.kv_store if launch.kv_identity else None,
-        kv_slices=not launch.has_older_host,
+        kv_slices=True,
     )
 
 

@@ -145,7 +145,7 @@ class Registrar:
     async def publish(self, launch: Launch, generation: int, state: str, draining: Callable[[], bool]) -> GroupEvent:
         """Write the endpoint with `state`, or as draining while the group drains.
 
-        A launch adopted from an older daemon is first published as that daemon knew it, because learning the rest
+        An adopted launch whose state file lacks its settings is first published without them, because learning them
         takes seconds. A stalled engine is not asked: it would not answer.
         """
         event = await self._write_endpoint(launch, generation, state, draining)

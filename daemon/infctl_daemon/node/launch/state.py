@@ -69,7 +69,6 @@ class Launch(EngineFacts):
     kv_use: str = ""  # a `KvUse`
     kv_store_limit: int = 0  # in bytes, at the last sweep; 0: unknown
     kv_store_tokens: int = 0  # how many fit into that
-    has_older_host: bool = False  # whose ranks would not follow `LaunchPlan.kv_slices`
     container: Container | None = None
     tree: ProcessTree | None = None
     key_path: Path | None = None
@@ -82,7 +81,6 @@ class Launch(EngineFacts):
     parsers: Parsers | None = None  # once they are known
     version: str = ""  # the engine's, once reported
     conversation_seconds: float = 0.0  # set by a drain, for its endpoint
-    content_tried: bool = False  # we have tried to find the content revision of an adopted launch
     rank_stopped: bool = False  # by a signal; the health watch sets it
     ranks_unseen_since: float = 0.0  # monotonic
     ending: bool = False

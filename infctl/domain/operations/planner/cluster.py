@@ -36,7 +36,6 @@ class Node:
     gpus: Sequence[Gpu] = ()
     cordoned: bool = False
     drained: bool = False
-    knows_images: bool = True
     incarnation: str = ""  # changes when its daemon restarts
 
 

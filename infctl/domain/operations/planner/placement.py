@@ -275,12 +275,9 @@ class Placer:
         return by_model.values()
 
     def _is_open(self, node: Node) -> bool:
-        takes_groups = node.alive and not node.cordoned and not node.drained and not self._is_too_old(node)
+        takes_groups = node.alive and not node.cordoned and not node.drained
         is_avoided = node.name in self._excluded or node.name in self._weights.obstacles
         return takes_groups and not is_avoided and matches(node, self._spec)
-
-    def _is_too_old(self, node: Node) -> bool:
-        return not node.knows_images and bool(self._spec.template.image)
 
     def _count_slots(self, node: Node, gone: Set[str] = _NOBODY, model: str | None = None) -> int:
         """Count how many more groups could have ranks on this node."""
@@ -325,8 +322,6 @@ class Placer:
             return "its daemon is down"
         if node.drained or node.cordoned:
             return "drained" if node.drained else "cordoned"
-        if self._is_too_old(node):
-            return "its daemon is too old for images: upgrade it"
         if node.name in self._weights.obstacles:
             return self._weights.obstacles[node.name]
         if node.name in self._excluded:

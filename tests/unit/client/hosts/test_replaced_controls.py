@@ -1,11 +1,9 @@
 """Tokens and logins outlast the control hosts that they were made with."""
 
-import base64
 import dataclasses
 import os
 from unittest.mock import AsyncMock
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -30,20 +28,6 @@ OLD = ClusterInfo(
     name="prod", controls=["127.0.0.1"], certificate_seconds=60, snapshot_seconds=60, gateway_names=["llm.test"]
 )
 NEW = replace(OLD, controls=["127.0.0.2", "127.0.0.3"])
-
-
-class ReleasedToken(msgspec.Struct, array_like=True):
-    kind: str
-    name: str
-    controls: list[str]
-    ca_digest: bytes
-    secret: str
-
-
-def test_tokens_pass_between_this_version_and_0_4_0():
-    released = msgspec.msgpack.decode(base64.urlsafe_b64decode(TOKEN.text.split("-", 2)[2] + "=="), type=ReleasedToken)
-    text = f"infctl-worker-{base64.urlsafe_b64encode(msgspec.msgpack.encode(released)).decode()}"
-    assert parse_token(text) == replace(TOKEN, gateway_names=[])
 
 
 def test_control_replaces_the_addresses_of_a_token():

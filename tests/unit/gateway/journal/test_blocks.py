@@ -1,11 +1,11 @@
-"""Shared blocks: deletion, races, lost writes, expiry and older releases."""
+"""Shared blocks: deletion, races, lost writes and expiry."""
 
 import time
 
 import pytest
 
 from infctl.ports.store import Delete
-from infctl.store.codec import BadRecord, decode
+from infctl.store.codec import BadRecord
 from infctl.store.keys import Keys
 from infctl.store.records.streams import PromptRecord
 from infctl_daemon.gateway.journal.split_record import split
@@ -92,8 +92,3 @@ async def test_renewed_blocks_outlive_their_first_lease(blocks, monkeypatch):
     for lease in leases:
         blocks.store.expire(lease)
     assert await blocks.load(PromptRecord, value) == make_prompt(10_000)
-
-
-async def test_old_peers_get_whole_records(blocks):
-    blocks.has_old_peers = lambda: True
-    assert decode(PromptRecord, await put(blocks, 65_536)) == make_prompt(65_536)

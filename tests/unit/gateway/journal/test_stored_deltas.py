@@ -1,7 +1,7 @@
 """A takeover finds the engine's deltas and its parser state in the journal."""
 
 from infctl.store.codec import decode, encode
-from infctl.store.records.streams import DELTAS, PromptRecord
+from infctl.store.records.streams import PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import restore_jobs
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
 from infctl_engine.protocol import Rendered
@@ -41,7 +41,6 @@ def test_parser_state_and_model_stops_are_restored():
     rendered = Rendered([1, 2, 3], {"stop": ["mine", "EOT"]}, parser_state="state")
     batch = engine_batch(chat(stop="mine", n=2), rendered, ENDPOINT)
     record = decode(PromptRecord, encode(stored("chat", batch)))
-    assert record.surface == "chat" + DELTAS, "older gateways must not take it over"
     restored, jobs = restore_jobs(record, ENDPOINT)
     assert [job.request.parser_state for job in jobs] == ["state", "state"]
     assert restored.model_stops == ["EOT"]

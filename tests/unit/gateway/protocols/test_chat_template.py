@@ -13,7 +13,6 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl.domain.request.events import ErrorType
-from infctl.domain.routing.revisions import Revisions
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.template import render
 from infctl_daemon.gateway.routing import worker_rpc as module
@@ -30,7 +29,6 @@ class Workers:
         self.suspects: list[str] = []
         self.table = SimpleNamespace(
             api_key=lambda launch: f"key-of-{launch}",
-            revisions=Revisions(),
             endpoints=lambda: self.workers,
             record=lambda launch: launch,
         )

@@ -90,7 +90,7 @@ class ChoiceParser:
         deltas = self._deltas_of_whole_answer()  # nothing was streamed
         if any(kind == "call" for kind, _ in deltas):
             return self._output.track(deltas)
-        return self._output.take(deltas)  # after a cut, or with the plugin of 0.3.0, calls are still in the text
+        return self._output.take(deltas)  # calls may still be in the text, as after a cut
 
     def _deltas_of_whole_answer(self) -> list[Delta]:
         """Return what SGLang's parsers for whole texts found, unless the gateway's parser corrects them."""

@@ -63,7 +63,7 @@ async def _render_chat(served: ServedVariant, rpc: WorkerRpc, pin: str, chat: Ch
         rendered = await _post(rpc, record, RENDER_PATH, body, pin, Rendered)
         if rendered.packed_ids:
             rendered.input_ids = pack_ids(rendered.packed_ids)
-    # The plugin of 0.3.0 repeats the first special token of a prompt with media.
+    # An adopted launch's plugin may not prepare media, and then repeats the prompt's first special token.
     lacks_media = rendered.media is None and has_media
     if chat.input_ids is not None:
         rendered.input_ids = chat.input_ids

@@ -20,13 +20,6 @@ def test_missing_image_drains_nothing(is_pulling, state):
     assert cluster.status.state == state and "waiting for the image on node/a: why" in cluster.status.message
 
 
-def test_old_daemon_gets_no_image_group():
-    cluster = ModelCluster(replace(node("a"), knows_images=False))
-    cluster.apply("v1", replace(role(1), template=Template(image="engine")))
-    assert not cluster.run(20).groups
-    assert "too old for images" in cluster.status.message
-
-
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_no_surge_stays_on_hosts_with_the_image(replicas):
     cluster = ModelCluster(node("b", 2))
