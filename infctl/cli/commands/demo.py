@@ -29,6 +29,8 @@ Examples:
   infctl demo --streams 20 --fault kill-group
 """
 
+_DOTS = 64  # for a whole stream, so that it fits on a line
+
 
 def command() -> Any:
     return leaf("demo", demo, HELP)
@@ -55,18 +57,10 @@ def demo(
     if options.engine.value == "sim":
         io.err("engine: simulated, no GPU and no model needed (--engine sglang runs the real one)")
 
-    def show_progress(line: str) -> None:
-        if line.startswith("\n") and not as_json:
-            io.err()
-        io.err(io.paint(f"· {line.lstrip()}", "dim", io.stderr()))
-
-    def show_text(text: str) -> None:
-        if not as_json:
-            io.out(io.printable(text), end="")
-            io.flush()
+    display = _Display(options, as_json=as_json)
 
     async def run_demo() -> DemoOutcome:
-        return await Demo(options, show_progress, show_text).run()
+        return await Demo(options, display.show_progress, display.show_tokens).run()
 
     outcome = run_async(run_demo())
     if as_json:
@@ -77,6 +71,34 @@ def demo(
         show(outcome)
     if not outcome.passed:
         raise typer.Exit(1)
+
+
+class _Display:
+    """Shows progress, and between it the stream: a real engine's text, or dots for the simulator's random words."""
+
+    def __init__(self, options: Options, *, as_json: bool) -> None:
+        self._as_json = as_json
+        self._tokens = options.tokens
+        self._has_text = options.engine.value != "sim"
+        self._write = io.out if self._has_text else io.err
+        self._dots = 0
+        self._is_line_open = False
+
+    def show_progress(self, line: str) -> None:
+        if self._is_line_open:
+            self._write()
+            io.flush()
+            self._is_line_open = False
+        io.err(io.paint(f"· {line}", "dim", io.stderr()))
+
+    def show_tokens(self, total: int, text: str) -> None:
+        if not self._has_text:
+            text = "." * (total * _DOTS // self._tokens - self._dots)
+            self._dots += len(text)
+        if text and not self._as_json:
+            self._write(io.printable(text), end="")
+            io.flush()
+            self._is_line_open = True
 
 
 def show(outcome: DemoOutcome) -> None:

@@ -6,15 +6,11 @@ measures time; only the witness process, which knows nothing of the fault, count
 
 import asyncio
 import contextlib
-import json
 import shutil
 import signal
-import subprocess
-import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +19,11 @@ from infctl.client.demo.fault import Fault, InjectedFault, Target
 from infctl.client.demo.report import Arrivals, DemoOutcome, first_event
 from infctl.client.demo.traffic import RequestCounts, fetch_dispatches, flush_cache, send_small_requests
 from infctl.client.demo.verdict import GroupLaunch, Observations, assemble
+from infctl.client.demo.witness import Settings
+from infctl.client.drill.child_process import ChildProcess, run_child
 from infctl.client.local.cluster import ClusterAddresses, LocalCluster, OnProgress
 from infctl.client.local.observer import Observer
-from infctl.client.local.plan import GROUPS, MODEL, Engine, Layout
+from infctl.client.local.plan import GROUPS, Engine, Layout
 from infctl.domain.errors import DeadlineExceeded, InfctlError, NotReady, StoreError, UsageError
 from infctl.store.codec import decode
 from infctl.store.records.cluster import EndpointRecord, Generation, GroupStatus, Secret, StreamRecord
@@ -68,23 +66,27 @@ class Options:
 
 
 class Demo:
-    """One demo run. A leading newline in a progress message interrupts the model's output, which `text` receives."""
+    """One demo run. `on_tokens` receives the first stream's token count so far, and its new text."""
 
-    def __init__(self, options: Options, on_progress: OnProgress, on_text: Callable[[str], None]) -> None:
+    def __init__(self, options: Options, on_progress: OnProgress, on_tokens: Callable[[int, str], None]) -> None:
         options.check()
         self.options = options
         self._on_progress = on_progress
-        self._on_text = on_text
+        self._on_tokens = on_tokens
         self._arrivals = [Arrivals() for _ in range(options.streams)]
         self._verdict: list[dict[str, Any]] = []
+        self._token_count = 0  # of the first stream
         self._fault_token_reached = asyncio.Event()
         self._opened = asyncio.Event()
         self._reference_done = asyncio.Event()
+        self._judged = asyncio.Event()
 
     async def run(self) -> DemoOutcome:
         """Run the demo. Raises InfctlError if the cluster does not start or the witness times out."""
         root = Path(tempfile.mkdtemp(prefix="infctl-demo-"))
-        cluster = LocalCluster(Layout(root), self._on_progress)
+        self._on_progress("starting etcd, a node daemon, a gateway and two groups")
+        is_slow = self.options.engine is Engine.SGLANG  # only then are the steps of the start worth showing
+        cluster = LocalCluster(Layout(root), self._on_progress if is_slow else lambda _: None)
         try:
             addresses = await cluster.start(self.options.engine, streams=self.options.streams, model=self.options.model)
             store = EtcdStore([addresses.endpoint])
@@ -110,21 +112,22 @@ class Demo:
     async def _run_scenario(self, cluster: LocalCluster, addresses: ClusterAddresses, store: EtcdStore) -> DemoOutcome:
         observer = Observer(store, cluster.keys)
         await observer.start()
-        group, other = GROUPS
+        _, other = GROUPS
         request_counts = RequestCounts()
         try:
             async with (
-                self._run_witness(addresses.gateway, group, other) as (witness_task, start_streams),
+                run_child("the witness", "infctl.client.demo.witness", self._on_message, exit_timeout=0.0) as witness,
                 asyncio.timeout(self.options.stream_deadline),
             ):
+                witness.send(**asdict(self._witness_settings(addresses.gateway)))
                 if self.options.reference_first:
-                    await self._wait(self._reference_done, witness_task)
+                    await self._wait(self._reference_done, witness)
                     await self._flush(store, cluster, other)
-                    start_streams()
-                await self._wait(self._opened, witness_task)
-                record = await self._wait_for_stream_record(store, cluster, witness_task)
+                    witness.send(kind="start")
+                await self._wait(self._opened, witness)
+                record = await self._wait_for_stream_record(store, cluster, witness)
                 before = await self._current_launch(store, cluster, record.group)
-                injected = await self._inject(store, cluster, record.group, witness_task)
+                injected = await self._inject(store, cluster, record.group, witness)
                 if self.options.engine is Engine.SIM:
                     interval = 0.025
                 elif self.options.model:
@@ -137,7 +140,7 @@ class Demo:
                 finally:
                     traffic.cancel()
                     await asyncio.gather(traffic, return_exceptions=True)
-                await witness_task
+                await witness.until(self._judged, self.options.stream_deadline, "no verdict", "NoVerdict")
             observations.after = await self._wait_for_relaunch(store, cluster, record.group, before, injected)
             observations.dispatched = await fetch_dispatches(addresses.admin)
         except TimeoutError:
@@ -153,7 +156,7 @@ class Demo:
         return assemble(self.options.engine.value, self.options.fault.value, self.options.tokens, observations)
 
     async def _inject(
-        self, store: EtcdStore, cluster: LocalCluster, group: str, witness_task: asyncio.Task[None]
+        self, store: EtcdStore, cluster: LocalCluster, group: str, witness: ChildProcess
     ) -> InjectedFault | None:
         if self.options.fault is Fault.NONE:
             return None
@@ -161,9 +164,9 @@ class Demo:
         if status is None:
             raise NotReady(f"group/{group} has no status")
         target = Target(decode(GroupStatus, status.value).pid)
-        await self._wait(self._fault_token_reached, witness_task)
+        await self._wait(self._fault_token_reached, witness)
         injected = target.inject(self.options.fault)
-        self._on_progress(f"\n{injected.what} of group/{group}")
+        self._on_progress(f"after token {self._token_count}: {injected.what} of group/{group}")
         return injected
 
     async def _observe_migration(
@@ -214,97 +217,64 @@ class Demo:
             await asyncio.sleep(0.1)
 
     async def _wait_for_stream_record(
-        self, store: EtcdStore, cluster: LocalCluster, witness_task: asyncio.Task[None]
+        self, store: EtcdStore, cluster: LocalCluster, witness: ChildProcess
     ) -> StreamRecord:
         """Wait until the first stream's record names its group."""
         async with asyncio.timeout(10.0):
-            while not witness_task.done():
+            while not witness.ended.is_set():
                 kv = await store.get(cluster.keys.stream(self._arrivals[0].id))
                 if kv is not None and (record := decode(StreamRecord, kv.value)).group:
                     return record
                 await asyncio.sleep(0.02)
         raise NotReady("the stream ended before it was recorded", hint=self._arrivals[0].error)
 
-    async def _wait(self, event: asyncio.Event, witness_task: asyncio.Task[None]) -> None:
-        """Wait for `event`; fail if the witness exits first."""
-        waiting = asyncio.create_task(event.wait())
+    async def _wait(self, event: asyncio.Event, witness: ChildProcess) -> None:
+        """Wait for `event`. Raises InfctlError if the witness exits first."""
         try:
-            await asyncio.wait({waiting, witness_task}, return_when=asyncio.FIRST_COMPLETED)
-            if not event.is_set():
-                await witness_task  # raises the witness's own error, if any
-                problem = next((a.error for a in self._arrivals if a.error), "the witness exited")
-                raise InfctlError(f"the stream ended before the fault: {problem}", reason="StreamFailed")
-        finally:
-            waiting.cancel()
+            await witness.until(
+                event, self.options.stream_deadline, "the stream ended before the fault", "StreamFailed"
+            )
+        except InfctlError:
+            if error := self._arrivals[0].error:
+                raise InfctlError(f"the stream ended before the fault: {error}", reason="StreamFailed") from None
+            raise
 
-    @asynccontextmanager
-    async def _run_witness(
-        self, url: str, group: str, other: str
-    ) -> AsyncIterator[tuple[asyncio.Task[None], Callable[[], None]]]:
-        """Run the witness; yield the task that reads its output and a function that starts its streams."""
+    def _witness_settings(self, url: str) -> Settings:
         options = self.options
-        argv = [sys.executable, "-m", "infctl.client.demo.witness", "--url", url, "--model", MODEL]
-        argv += ["--chat", "--prompt", _QUESTION] if options.model else ["--prompt", _PROMPT]
-        argv += ["--tokens", str(options.tokens), "--streams", str(options.streams)]
-        argv += ["--group", group, "--reference", other]
-        argv += ["--reference-first"] if options.reference_first else []
-        process = await asyncio.create_subprocess_exec(
-            *argv,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            limit=1 << 24,
-            start_new_session=True,  # the driver handles Ctrl-C
+        prompt = _QUESTION if options.model else _PROMPT
+        prompts = [prompt, *(f"{prompt} {number}" for number in range(1, options.streams))]
+        return Settings(
+            url, prompts, bool(options.model), options.tokens, options.reference_first, options.stream_deadline
         )
-        witness_task = asyncio.create_task(self._read(process))
-        assert process.stdin is not None
-        stdin = process.stdin
-        try:
-            yield witness_task, lambda: stdin.write(b"go\n")
-        finally:
-            if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    process.kill()
-            await asyncio.wait({witness_task}, timeout=5.0)
-            witness_task.cancel()
-            await asyncio.gather(witness_task, return_exceptions=True)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), 5.0)
-
-    async def _read(self, process: asyncio.subprocess.Process) -> None:
-        assert process.stdout is not None and process.stderr is not None
-        async for line in process.stdout:
-            self._on_message(json.loads(line))
-        errors = (await process.stderr.read()).decode(errors="replace").strip()
-        await process.wait()
-        if not self._verdict:
-            raise InfctlError(f"the witness gave no verdict: {errors[-1000:] or 'no output'}", reason="NoVerdict")
 
     def _on_message(self, line: dict[str, Any]) -> None:
         match line:
-            case {"kind": "opened", "stream": stream, "id": name}:
-                self._arrivals[stream].id = name
-                if stream == 0:
-                    self._opened.set()
-            case {"kind": "frame", "stream": stream, "n": count, "total": total, "text": text, "t": arrived_at}:
+            case {"kind": "frame", "stream": stream, "n": count, "total": total}:
+                self._arrivals[stream].id = line["id"]
                 if count:
-                    self._arrivals[stream].frames.append((total, arrived_at))
+                    self._arrivals[stream].frames.append((total, line["t"]))
                 if stream == 0:
-                    self._on_text(text)
-                    if total >= self.options.at:
-                        self._fault_token_reached.set()
+                    self._on_first_stream(total, line["text"])
             case {"kind": "ended", "stream": stream, "error": error}:
                 self._arrivals[stream].error = error
                 if stream == 0:
-                    self._on_text("\n")
+                    self._on_progress(error or f"the stream ended after {self._token_count} tokens")
             case {"kind": "reference", "group": group}:
-                self._on_progress(f"the witness requests an uninterrupted reference run from group/{group}")
+                self._on_progress(f"requesting the same from group/{group} without a fault, to compare")
             case {"kind": "referred"}:
                 self._reference_done.set()
-            case {"kind": "note", "text": text}:
-                self._on_progress(text)
             case {"kind": "verdict", "streams": streams}:
                 self._verdict.extend(streams)
+                self._judged.set()
+
+    def _on_first_stream(self, total: int, text: str) -> None:
+        if not self._opened.is_set():
+            self._opened.set()
+            self._on_progress(f"streaming {self.options.tokens} tokens from group/{GROUPS[0]}")
+        self._token_count = total
+        self._on_tokens(total, text)
+        if total >= self.options.at:
+            self._fault_token_reached.set()
 
 
 @contextlib.contextmanager

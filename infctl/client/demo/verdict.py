@@ -142,7 +142,7 @@ def _timeline(observations: Observations, injected: InjectedFault) -> list[str]:
         replayed = resumed.fields.get("replayed_tokens")
         prefill_text = f"prefill {prefill:.0f} ms, " if prefill is not None else ""
         rows.append(
-            (at - injected.at_ms, f"first new token, from launch {launch} ({prefill_text}{replayed} tokens replayed)")
+            (at - injected.at_ms, f"the stream continued on launch {launch} ({prefill_text}{replayed} tokens replayed)")
         )
     lines = [f"{at:>9.1f} ms  {text}" for at, text in sorted(rows)]
     if observations.after is not None and observations.after.launch != observations.before.launch:

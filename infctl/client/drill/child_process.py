@@ -14,6 +14,12 @@ from infctl.domain.errors import InfctlError
 MAX_LINE = 1 << 22
 
 
+def emit(**fields: Any) -> None:
+    """Send a line from the child to its parent."""
+    sys.stdout.write(json.dumps(fields) + "\n")
+    sys.stdout.flush()
+
+
 class ChildProcess:
     """A running child. `ended` is set when its output closes."""
 
@@ -40,7 +46,7 @@ class ChildProcess:
             stderr_task.cancel()
             self.ended.set()
 
-    async def until(self, event: asyncio.Event, seconds: float, failure: str) -> None:
+    async def until(self, event: asyncio.Event, seconds: float, failure: str, reason: str = "DrillFailed") -> None:
         """Wait for `event`. Raises InfctlError if the child exits first or on a timeout."""
         waiting = [asyncio.create_task(awaited.wait()) for awaited in (event, self.ended)]
         try:
@@ -54,7 +60,7 @@ class ChildProcess:
         cause = (
             f"{self._name} exited: {stderr or 'no output'}" if self.ended.is_set() else f"timed out after {seconds:g} s"
         )
-        raise InfctlError(f"{failure}: {cause}", reason="DrillFailed")
+        raise InfctlError(f"{failure}: {cause}", reason=reason)
 
 
 @asynccontextmanager

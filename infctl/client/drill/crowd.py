@@ -13,12 +13,12 @@ from collections import Counter
 from dataclasses import asdict, replace
 from functools import partial
 from itertools import zip_longest
-from typing import Any
 
 import httpx
 
 from infctl.client.api.gateway_tls import make_context
-from infctl.client.drill.load_client import LoadClient, LoadOptions
+from infctl.client.drill.child_process import emit
+from infctl.client.drill.load_client import LoadClient, LoadOptions, fetch_reference
 from infctl.domain.drill.verdict import RequestResult, Sender
 
 PROMPTS = 4
@@ -146,7 +146,7 @@ class LoadGenerator:
         differences = (index for index, pair in enumerate(zip_longest(ids, reference)) if pair[0] != pair[1])
         return replace(result, compared=True, differs=next(differences, -1))
 
-    def _count_tokens(self, tokens: int) -> None:
+    def _count_tokens(self, tokens: int, text: str) -> None:
         self._tokens_by_bucket[int((time.monotonic() - self._options.began) / BUCKET_S)] += tokens
         if not self._flowing and sum(client.tokens > 0 for client in self._running.values()) >= MIN_FLOWING_STREAMS:
             self._flowing = True
@@ -204,31 +204,11 @@ class LoadGenerator:
             task.cancel()
 
     async def _fetch_reference(self, prompt: str | list[int]) -> list[int] | None:
-        """Run the request without streaming, while no fault is active."""
-        options = self._options
-        for attempt in range(3):
-            address = options.gateways[attempt % len(options.gateways)]
-            try:
-                body = options.body(prompt)
-                response = await self._http.post(
-                    f"{address}/v1/completions", json=body, headers=options.headers, timeout=60
-                )
-                if response.status_code == 200:
-                    ids: list[int] = response.json()["choices"][0]["token_ids"]
-                    return ids
-            except httpx.HTTPError, ValueError, KeyError, IndexError, TypeError:
-                pass
-            await asyncio.sleep(0.5)
-        return None
+        return await fetch_reference(self._http, self._options, prompt, timeout=60.0)
 
 
 def _prompt(number: int) -> str:
     return f"Drill {number}: every client follows one stream, and the worker"
-
-
-def emit(**fields: Any) -> None:
-    sys.stdout.write(json.dumps(fields) + "\n")
-    sys.stdout.flush()
 
 
 async def serve() -> None:

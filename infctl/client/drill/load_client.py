@@ -1,4 +1,4 @@
-"""One drill client: requests a stream, records its tokens and their timing, and reconnects if its gateway fails.
+"""One client of a drill or the demo: requests a stream, and records its tokens and their timing.
 
 It trusts only the bytes it receives and uses only the public API: gateway failover and, with `resume`, resumption.
 """
@@ -49,16 +49,38 @@ class LoadOptions:
     conversation_percent: int = 0
     context_tokens: int = 0
     cache_tokens: int = 0
+    chat: bool = False  # send each prompt as a user's message
+
+    @property
+    def path(self) -> str:
+        return "/v1/chat/completions" if self.chat else "/v1/completions"
 
     def body(self, prompt: str | list[int]) -> dict[str, Any]:
+        """Build a greedy request of fixed length."""
+        if isinstance(prompt, str):
+            prompt += " streams" * self.prompt_words
         return {
             "model": self.model,
-            "prompt": prompt + " streams" * self.prompt_words if isinstance(prompt, str) else prompt,
+            **({"messages": [{"role": "user", "content": prompt}]} if self.chat else {"prompt": prompt}),
             "max_tokens": self.tokens,
             "temperature": 0,
             "ignore_eos": True,
             "return_token_ids": True,
         }
+
+
+async def fetch_reference(
+    http: httpx.AsyncClient, options: LoadOptions, prompt: str | list[int], timeout: float
+) -> list[int] | None:
+    """Return the token ids of the request when it is not streamed, or None if three attempts fail."""
+    for attempt in range(3):
+        url = options.gateways[attempt % len(options.gateways)] + options.path
+        with contextlib.suppress(httpx.HTTPError, ValueError, KeyError, IndexError, TypeError):
+            response = await http.post(url, json=options.body(prompt), headers=options.headers, timeout=timeout)
+            ids: list[int] = response.raise_for_status().json()["choices"][0]["token_ids"]
+            return ids
+        await asyncio.sleep(0.5)
+    return None
 
 
 class _Ended(Exception):
@@ -71,14 +93,14 @@ class _Ended(Exception):
 
 
 class LoadClient:
-    """One request. `on_tokens` receives the token count of each frame."""
+    """One request. `on_tokens` receives the token count and the text of each frame that has either."""
 
     def __init__(
         self,
         options: LoadOptions,
         number: int,
         prompt: str | list[int],
-        on_tokens: Callable[[int], None],
+        on_tokens: Callable[[int, str], None],
         sender: Sender = Sender.USUAL,
     ) -> None:
         self._sender = sender
@@ -87,25 +109,26 @@ class LoadClient:
         self._prompt = prompt
         self._on_tokens = on_tokens
         self._gateway_index = number % len(options.gateways)
-        self._received = Received()
         self._times: list[float] = []
         self._pauses: list[tuple[float, float]] = []
         self._longest_pause = 0.0
         self._last_event_id = ""
-        self._stream = ""
         self._recomputed = 0
         self._cached_share = 0.0
         self._reconnects = 0
         self._is_leaving = False
+        self.stream = ""  # its id, once the headers have arrived
+        self.received = Received()
+        self.finish_reason = ""
         self.started_at = time.monotonic()
 
     @property
     def tokens(self) -> int:
-        return len(self._received.ids)
+        return len(self.received.ids)
 
     @property
     def ids(self) -> list[int]:
-        return self._received.ids
+        return self.received.ids
 
     def leave(self) -> None:
         """Mark the next cancellation as a deliberate disconnect."""
@@ -129,7 +152,7 @@ class LoadClient:
         while time.monotonic() < self._last_progress_at + RECONNECT_S:
             with contextlib.suppress(httpx.HTTPError, Unreachable, TimeoutError, OSError):
                 await self._connect(http)
-            if self._stream and not self._options.resume:
+            if self.stream and not self._options.resume:
                 return
             self._gateway_index = (self._gateway_index + 1) % len(self._options.gateways)
             await asyncio.sleep(0.1)
@@ -147,25 +170,25 @@ class LoadClient:
             headers["x-infctl-priority"] = "interactive"
         elif self._sender is Sender.OTHER_KEY:
             headers["authorization"] = f"Bearer {options.other_key}"
-        if self._stream:
+        if self.stream:
             headers |= {"last-event-id": self._last_event_id} if self._last_event_id else {}
-            call = http.stream("GET", f"{address}/v1/streams/{self._stream}", headers=headers)
+            call = http.stream("GET", f"{address}/v1/streams/{self.stream}", headers=headers)
         else:
             headers |= {"x-infctl-resume": "on" if options.resume else "off"}
             headers |= {"x-infctl-group": options.group} if options.group else {}
             body = options.body(self._prompt) | {"stream": True, "stream_options": {"include_usage": True}}
-            call = http.stream("POST", f"{address}/v1/completions", json=body, headers=headers)
+            call = http.stream("POST", address + options.path, json=body, headers=headers)
         loop = asyncio.get_running_loop()
         read_timeout = READ_TIMEOUT_S if options.resume else NO_RESUME_TIMEOUT_S
-        async with asyncio.timeout(FIRST_BYTE_S if not self._stream else read_timeout) as limit, call as response:
+        async with asyncio.timeout(FIRST_BYTE_S if not self.stream else read_timeout) as limit, call as response:
             if response.status_code != 200:
                 self._on_refusal(response.status_code, await response.aread())
                 return
-            if not self._stream:  # it may wait for a slot, and the first keep-alive comes long after the headers
+            if not self.stream:  # it may wait for a slot, and the first keep-alive comes long after the headers
                 limit.reschedule(loop.time() + FIRST_BYTE_S)
             else:
                 self._reconnects += 1
-            self._stream = response.headers.get("x-infctl-request-id", self._stream)
+            self.stream = response.headers.get("x-infctl-request-id", self.stream)
             reader = Reader()
             async for data in response.aiter_raw():
                 limit.reschedule(loop.time() + read_timeout)
@@ -187,9 +210,9 @@ class LoadClient:
             error_type = f"status-{status}"
             code = ""
             retryable = False
-        if self._stream and (retryable or status == 404):
+        if self.stream and (retryable or status == 404):
             return  # the old owner's lease has not expired yet
-        if not self._stream and retryable and error_type == "unavailable" and len(self._options.gateways) > 1:
+        if not self.stream and retryable and error_type == "unavailable" and len(self._options.gateways) > 1:
             return
         raise _Ended("refused" if not self.tokens else "error", error_type if code != MOVED else "unavailable")
 
@@ -198,19 +221,21 @@ class LoadClient:
             if body["error"].get("code") == MOVED:
                 raise Unreachable("moved")
             raise _Ended("error", str(body["error"].get("type")))
-        ids = [token for choice in body.get("choices") or () for token in choice.get("token_ids") or ()]
+        choice = (body.get("choices") or [{}])[0]
+        ids = choice.get("token_ids") or []
+        self.finish_reason = choice.get("finish_reason") or self.finish_reason
         if usage := body.get("usage"):
             self._recomputed = int((usage.get("infctl") or {}).get("recomputed_tokens") or 0)
             cached_tokens = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
             self._cached_share = round(cached_tokens / (usage.get("prompt_tokens") or 1), 3)
-        if not ids:
-            return
-        self._received.frame(ids, event_id)
-        self._last_event_id = event_id
-        if self._times:
+        if ids:
+            self.received.frame(ids, event_id)
+            self._last_event_id = event_id
             self._record_pause(now)
-        self._times.append(now)
-        self._on_tokens(len(ids))
+            self._times.append(now)
+        text = choice.get("text") or (choice.get("delta") or {}).get("content") or ""
+        if ids or text:
+            self._on_tokens(len(ids), text)
 
     def _record_pause(self, now: float) -> None:
         if not self._times:
@@ -222,7 +247,7 @@ class LoadClient:
             self._pauses.append((round(last - began, 3), round(now - began, 3)))
 
     def _build_result(self, outcome: str, error_type: str, reference: Sequence[int] | None) -> RequestResult:
-        received = self._received
+        received = self.received
         began = self._options.began
         is_complete = outcome == "done"
         # after a disconnect or an error, compare only the received prefix
@@ -233,7 +258,7 @@ class LoadClient:
             end=round(time.monotonic() - began, 3),
             ended=outcome,
             type=error_type,
-            stream=self._stream,
+            stream=self.stream,
             gateway=self._options.gateways[self._gateway_index],
             tokens=len(received.ids),
             lost=verdict.lost if verdict else received.lost,

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -101,6 +102,8 @@ def test_text_report_for_several_streams(tmp_path: Path) -> None:
     ):
         assert word in process.stdout
     assert "simulated" in process.stderr
+    assert process.stdout.lstrip().startswith("timeline")  # and not the simulator's random words
+    assert re.search(rf"(?s)streaming {TOKENS} tokens.*SIGKILL.*\n\.+\n.*ended after {TOKENS} tokens", process.stderr)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +141,7 @@ def test_interrupted_demo_cleans_up(tmp_path: Path, number: signal.Signals, code
         process = subprocess.Popen(argv, stdout=out, stderr=err, env=environment(tmp_path))
     try:
         deadline = time.monotonic() + 60
-        while len((tmp_path / "out").read_bytes()) < 20 and time.monotonic() < deadline:
+        while b"streaming" not in (tmp_path / "err").read_bytes() and time.monotonic() < deadline:
             assert process.poll() is None, (tmp_path / "err").read_text()
             time.sleep(0.1)
         process.send_signal(number)
