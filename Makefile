@@ -19,8 +19,8 @@ SLOW_TESTS := tests/drills tests/matrix tests/faults
 OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS) tests/simulation,$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
 BY_FILE = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 BY_GROUP = -n $(JOBS) --dist loadgroup --no-loadscope-reorder
-# pytest, which records each test's duration.
-PYTEST = $(BIN)/pytest --junitxml=build/durations/$@.xml
+# pytest, which prints the slowest tests and records each test's duration.
+PYTEST = $(BIN)/pytest --durations=15 --junitxml=build/durations/$@.xml
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Cached bytecode makes later runs start seconds sooner.
