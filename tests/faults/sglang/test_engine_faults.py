@@ -251,7 +251,6 @@ async def test_the_main_process_of_the_real_engine_is_killed(cluster: Cluster) -
     assert response.gap_over(moment) < MAX_GAP_S
 
 
-@pytest.mark.long
 async def test_one_rank_of_the_real_engine_is_frozen(cluster: Cluster) -> None:
     rank = await cluster.rank("b", 1)
     async with stream_through_fault(cluster, "b", "a", "One rank stands still and every client") as (before, response):
