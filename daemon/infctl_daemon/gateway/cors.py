@@ -32,7 +32,7 @@ def cors_headers(request: web.Request) -> dict[str, str]:
 
 
 def is_preflight(request: web.Request) -> bool:
-    """Browsers send no API key with a preflight."""
+    """Return whether this is a CORS preflight. Browsers send no API key with a preflight."""
     return request.method == "OPTIONS" and "access-control-request-method" in request.headers
 
 

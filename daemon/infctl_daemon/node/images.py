@@ -314,7 +314,7 @@ def _choose_reference(name: str, references: Sequence[str]) -> str:
 
 
 def _describe_writes(pid: int) -> str:
-    """Without a terminal, podman prints no sizes."""
+    """Say how much the process has written. Without a terminal, podman prints no sizes."""
     with contextlib.suppress(psutil.Error, AttributeError):  # a kernel may lack I/O accounting
         if megabytes := psutil.Process(pid).io_counters().write_chars // 10**6:
             return f" ({megabytes:,} MB written)"

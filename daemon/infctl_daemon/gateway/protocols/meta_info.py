@@ -21,7 +21,7 @@ def finish_reason(job: GenerationJob, ids: Sequence[int], reason: str, matched: 
 
 
 def weight_versions(revision: str, count: int) -> dict[str, Any]:
-    """All `count` tokens of a stream come from one revision."""
+    """Build SGLang's fields for the version of the weights. All `count` tokens of a stream come from one revision."""
     return {"weight_version": revision, "weight_versions": [{"version": revision, "start": 0, "end": count}]}
 
 

@@ -59,7 +59,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
 
     @classmethod
     def _empty_frame(cls, chunk: dict[str, Any], number: int, *, is_first: bool) -> bytes:
-        """It has a choice, because many programs read `choices[0]` of every chunk."""
+        """Build a chunk without text. It has a choice, because many programs read `choices[0]` of every chunk."""
         choice = {"index": number, **cls._without_text({}, is_first=is_first), "logprobs": None}
         return data(chunk | {"choices": [choice | {"finish_reason": None, "matched_stop": None}]})
 

@@ -56,7 +56,7 @@ class LaunchHealth:
         return min((at for at in times if at > now), default=math.inf)
 
     def withdraw_capabilities(self, now: float) -> LaunchHealth:
-        """Each withdrawal lasts twice as long as the one before."""
+        """Withdraw the launch's capabilities for a while. Each withdrawal lasts twice as long as the one before."""
         seconds = min(MAX_WITHDRAWAL_SECONDS, 2 * self.withdrawal_seconds or FIRST_WITHDRAWAL_SECONDS)
         return replace(self, withdrawn_until=now + seconds, withdrawal_seconds=seconds)
 

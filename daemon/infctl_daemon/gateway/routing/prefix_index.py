@@ -91,7 +91,7 @@ class Replica:
 
     @property
     def expected_rate(self) -> float:
-        """An idle engine is not polled, so it may have no rate of its own."""
+        """Its prefill rate, or else its pool's. An idle engine is not polled, so it may have no rate of its own."""
         return self.rate or self.pool_rates.get(self.endpoint.pool, ASSUMED_RATE)
 
     @property
@@ -117,7 +117,7 @@ class Replica:
         return max(seen_rate, self.rate or 0.0) / max(1.0, curve.guess_slowdown(depth))
 
     def note_prefilled(self, start: int, end: int) -> None:
-        """The engine counts its tokens and seconds, but not their depth."""
+        """Record the depth of a prefill. The engine counts its tokens and seconds, but not their depth."""
         self._prefilled_tokens += end - start
         self._prefilled_depths += (end - start) * (start + end) / 2
 

@@ -185,7 +185,10 @@ class Dispatcher(StreamObserver):
         return Queued()
 
     def _can_slice(self, stream: Stream, route: Route) -> bool:
-        """The prefill queue gives up a target that drains, and there may be no other."""
+        """Return whether the context can be prefilled in slices on this route.
+
+        The prefill queue gives up a target that drains, and there may be no other.
+        """
         is_draining = self.table.candidates().states.get(route.decoder.launch) is EndpointState.DRAINING
         return not is_draining and choose_caching(self.table, stream, route) is Caching.SLICES
 

@@ -78,7 +78,7 @@ class ModelNames:
         return self.accept_any or not models or self._are_one_model(models)
 
     def _are_one_model(self, models: Sequence[str]) -> bool:
-        """A model that is being renamed has two names."""
+        """Return whether all these names stand for the same pools. A model that is being renamed has two names."""
         pools = [self.table.pools_of(model) for model in models]
         return len(models) == 1 or (bool(pools) and all(other and other == pools[0] for other in pools))
 

@@ -62,7 +62,7 @@ class ToolRoutes:
     ledger: ToolLedger
 
     def add_to(self, router: web.UrlDispatcher, parse: BodyParser) -> None:
-        """`parse` receives a body within the gateway's limits."""
+        """Add the ledger's routes. `parse` receives a body within the gateway's limits."""
         router.add_get(PATH, self.get, allow_head=False)
         router.add_post(PATH, partial(self.claim, parse))
         router.add_post(f"{PATH}/renew", partial(self.renew, parse))

@@ -144,7 +144,7 @@ class Supervisor:
         return max((worker.report.routable for worker in self._workers.values()), default=0)
 
     async def _wait_until(self, is_done: Callable[[], bool]) -> None:
-        """Workers that hang are killed, which bounds the wait."""
+        """Wait for a condition on the workers. Workers that hang are killed, which bounds the wait."""
         while not is_done():
             self._changed.clear()
             await self._changed.wait()

@@ -294,7 +294,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
             launch.finish_stage("standby")
 
     async def _await_special_tokens(self, launch: Launch, learning: asyncio.Task[str]) -> None:
-        """A launch serves without them rather than not at all."""
+        """Wait a short time for the engine's special tokens. A launch serves without them rather than not at all."""
         if not learning.done() and not launch.ending:
             await asyncio.wait([learning], timeout=min(SPECIAL_TOKENS_WAIT, self._time_left()))
         if learning.cancelled() or launch.ending:

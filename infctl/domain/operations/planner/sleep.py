@@ -147,7 +147,7 @@ class _Sleeper:
 
     @property
     def asleep(self) -> Sleep:
-        """A download outlasts impatient clients."""
+        """The state in which it sleeps. Its downloads go on, because they outlast impatient clients."""
         return Sleep(SleepState.ASLEEP, _ASLEEP, pull_on=self.before.pull_on)
 
     @property

@@ -74,7 +74,10 @@ class Conversation:
         return self.target is not None and now < self.target_until
 
     def begin_step(self, tip: int, tokens: int, now: float) -> Conversation:
-        """A retry of a step that was waiting keeps its turn. A conversation that was taken for ended begins one."""
+        """Return the conversation with a new step open.
+
+        A retry of a step that was waiting keeps its turn. A conversation that was taken for ended begins one.
+        """
         pauses = self.pauses
         waiting_since = self.waiting_since if now - self.seen_at < MAX_RETRY_SECONDS else None
         if self.waiting_since is None:
@@ -100,7 +103,10 @@ class Conversation:
         return replace(self, target=target, target_until=until, placements=self.placements + 1)
 
     def shift_times(self, seconds: float) -> Conversation:
-        """Reports carry times from the moment of the report, because hosts' clocks differ."""
+        """Add `seconds` to all its times.
+
+        Reports carry times from the moment of the report, because hosts' clocks differ.
+        """
         return replace(
             self,
             seen_at=round(self.seen_at + seconds, 2),

@@ -95,7 +95,10 @@ def _count_delayed(conversation: Conversation, residents: Residents) -> int:
 
 
 def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool:
-    """A miss gains the time for which the context that it displaces would have stood idle."""
+    """Return whether a miss is worth its prefill.
+
+    A miss gains the time for which the context that it displaces would have stood idle.
+    """
     if not cache.residents.paused:
         return False
     displaced = min(cache.residents.paused, key=attrgetter("seen_at"))
@@ -103,7 +106,10 @@ def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool
 
 
 def _estimate_cost(prefill_seconds: float, cache: Cache) -> float:
-    """A prefill delays the running requests, and by half those that come back meanwhile."""
+    """Return the total delay that a prefill causes, in seconds.
+
+    A prefill delays the running requests, and by half those that come back meanwhile.
+    """
     delayed: float = cache.running
     if paused := cache.residents.paused:
         pause = fmean(conversation.pause for conversation in paused)

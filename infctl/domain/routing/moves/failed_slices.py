@@ -23,12 +23,18 @@ class FailedSlices:
     tried: frozenset[str] = frozenset()
 
     def add(self, launch: str, now: float) -> FailedSlices:
-        """A launch that was `tried` only gets a slice when there is no other, so a new round has begun."""
+        """Count a failed slice on the launch.
+
+        A launch that was `tried` only gets a slice when there is no other, so a new round has begun.
+        """
         tried = frozenset() if launch in self.tried else self.tried
         return FailedSlices(self.count + 1, now, self.launches | {launch}, tried | {launch})
 
     def is_paused(self, crashes: int, now: float) -> bool:
-        """So many of the launches have had `crashes`. Live ones are tried as often as by a circuit breaker."""
+        """Return whether the next slice must wait.
+
+        `crashes` is how many of the launches have crashed. Live ones are tried as often as by a circuit breaker.
+        """
         if self.count < FAILURES_TO_PAUSE:
             return False
         if crashes:

@@ -120,7 +120,10 @@ def _count_room(source: Source, current: Round) -> int:
 
 
 def _has_short_tail(context: Context, rate: float) -> bool:
-    """Only the target's own answer counts, because the prefix index may be wrong."""
+    """Return whether the target lacks few enough tokens, or has tried often enough to catch up.
+
+    Only the target's own answer counts, because the prefix index may be wrong.
+    """
     tail = context.tokens - context.confirmed
     longest = min(TAIL_SECONDS * rate, MAX_TAIL_SHARE * context.tokens)
     return tail <= max(MIN_TAIL_TOKENS, longest) or context.catch_ups >= MAX_CATCH_UPS

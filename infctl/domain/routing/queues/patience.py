@@ -47,7 +47,10 @@ class Patience(NamedTuple):
         return self._replace(hang_ups=hang_ups, counted_at=now, running=hang_up.running)
 
     def add_finish(self, seconds: float) -> Patience:
-        """One client that stays for longer disproves the hang-ups."""
+        """Count a client that waited `seconds` and got its answer.
+
+        One client that stays for longer disproves the hang-ups.
+        """
         if self.hang_ups and seconds > TOLERANCE * max(self.hang_ups):
             return Patience(has_finished=True)
         return self if self.has_finished else self._replace(has_finished=True)

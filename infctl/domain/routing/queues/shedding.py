@@ -61,7 +61,10 @@ def choose_to_shed(
 
 
 def _list_needed(requests: Sequence[Sequence[Waiter]], excess: Excess) -> list[Waiter]:
-    """A large request may free so much that smaller ones, which were chosen before it, can stay."""
+    """Return those of the chosen requests that must really go.
+
+    A large request may free so much that smaller ones, which were chosen before it, can stay.
+    """
     needed: list[Waiter] = []
     for request in reversed(requests):
         if (if_kept := excess.add(request, 1)).fits:

@@ -54,7 +54,7 @@ def _uses_chat_layer(served: ServedVariant, chat: ChatRequest) -> bool:
 
 
 async def _render_chat(served: ServedVariant, rpc: WorkerRpc, pin: str, chat: ChatRequest) -> Rendered:
-    """Without the chat layer, the result has only ids. Raises ClientError."""
+    """Render a chat as a prompt. Without the chat layer, the result has only ids. Raises ClientError."""
     record = served.record
     rendered = Rendered([], {})
     has_media = bool(media_in(chat.rendering["messages"]))

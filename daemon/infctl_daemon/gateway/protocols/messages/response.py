@@ -149,7 +149,7 @@ def _input_of(arguments: str) -> dict[str, Any] | None:
 
 
 def _usage(usage: Usage) -> dict[str, Any]:
-    """Anthropic's `input_tokens` leaves out the cached ones."""
+    """Convert usage to Anthropic's form. Anthropic's `input_tokens` leaves out the cached ones."""
     fields: dict[str, Any] = {
         "input_tokens": usage.prompt_tokens - usage.cached_tokens,
         "cache_creation_input_tokens": 0,

@@ -95,7 +95,10 @@ class Conversations(StreamObserver):
         return conversation
 
     def _add_to_index(self, earlier: Conversation, job: GenerationJob, blocks: Sequence[int]) -> None:
-        """Without KV events, only a peer's report tells that it has sent or moved the last step there."""
+        """Add the conversation's last step to the prefix index of its home.
+
+        Without KV events, only a peer's report tells that it has sent or moved the last step there.
+        """
         now = self.context.now()
         home = self.find_replica(earlier.home)
         if home is None or home.launch in self.table.prefixes.followed or not self._has_peers:
@@ -160,7 +163,10 @@ class Conversations(StreamObserver):
         return replicas[number] if 0 <= number < len(replicas) else None
 
     def is_ready_or_stalled(self, launch: str) -> bool:
-        """A stall may be short, and is no reason to give up a cache."""
+        """Return whether the launch is ready, or suspect and perhaps only busy.
+
+        A stall may be short, and is no reason to give up a cache.
+        """
         state = self.table.candidates().states.get(launch)
         return state is EndpointState.READY or (state is EndpointState.SUSPECT and self.table.may_be_busy(launch))
 
@@ -235,5 +241,8 @@ def find_namespace(job: GenerationJob, salt: str) -> int:
 
 
 def _make_space(job: GenerationJob) -> int:
-    """Unlike a cache's namespace, that of a conversation is the same on all launches of its model."""
+    """Return the namespace of the job's conversation.
+
+    Unlike a cache's namespace, that of a conversation is the same on all launches of its model.
+    """
     return find_namespace(job, "") ^ namespace(job.request.model)

@@ -155,7 +155,10 @@ class PrefixLookup:
         return sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
 
     def state_on(self, replica: Replica) -> CacheState:
-        """A long or moving prompt queues behind all slices, and shares their prefixes. Others wait for one round."""
+        """Return what the replica has cached of this prompt, and what is queued before it.
+
+        A long or moving prompt queues behind all slices, and shares their prefixes. Others wait for one round.
+        """
         now = self._now
         is_indexed = self._uses_index(replica)
         matched = 0
@@ -286,7 +289,10 @@ class PrefixLookup:
         return must_wait(conversation, self.tokens - state.cached, conversations.describe(replica), self._now)
 
     def _is_followed_on(self, replica: Replica) -> bool:
-        """A prefill worker delays no stream, and cannot be sent a context ahead of time."""
+        """Return whether conversations are followed on this replica.
+
+        A prefill worker delays no stream, and cannot be sent a context ahead of time.
+        """
         return self._uses_index(replica) and replica.endpoint.role is Role.UNIFIED
 
     def wait_turn(self, endpoint: Endpoint) -> bool:
@@ -351,7 +357,10 @@ class PrefixLookup:
 
 
 def _prefer_home(home: str, policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
-    """A conversation leaves by a move. A policy would send it off cold, or back to the copy that it has left."""
+    """Choose the conversation's home if it is eligible, and else ask the policy.
+
+    A conversation leaves by a move. A policy would send it off cold, or back to the copy that it has left.
+    """
     return next((endpoint for endpoint in endpoints if endpoint.launch == home), None) or policy(endpoints, load)
 
 

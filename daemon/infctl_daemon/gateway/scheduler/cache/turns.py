@@ -47,7 +47,10 @@ class Turns:
                 self.slot_queue.end_turn_wait(stream)
 
     def _find_due(self, model: str, streams: list[Stream]) -> set[int]:
-        """Those that wait at other gateways need the same engines."""
+        """Return the conversations that must start now to keep their longest wait.
+
+        Those that wait at other gateways count too, because they need the same engines.
+        """
         now = self.context.now()
         serving = self.table.candidates().serving(model)
         endpoints = [] if isinstance(serving, NoRoute) else serving

@@ -86,7 +86,10 @@ class ConversationMoves(StreamObserver):
             self._balance(stream, conversation, source)
 
     def _balance(self, stream: Stream, conversation: Conversation, source: Replica) -> None:
-        """A rollout that is being judged has its own rule for the share of the new groups."""
+        """Copy the conversation to another replica, if the better balance repays the move.
+
+        A rollout that is being judged has its own rule for the share of the new groups.
+        """
         now = self.context.now()
         if conversation.is_moving(now) or source.endpoint.pool in self.table.trials:
             return
@@ -164,14 +167,20 @@ class ConversationMoves(StreamObserver):
 
     # copies
     def _is_healthy(self, launch: str) -> bool:
-        """A stall may be one long step. If it lasts, the conversations leave by themselves."""
+        """Return whether the launch is available, reachable and not slow.
+
+        A stall does not count, because it may be one long step. If it lasts, the conversations leave by themselves.
+        """
         health = self.table.health_of(launch)
         now = self.context.now()
         is_avoided = health.is_unreachable or not health.breaker.allows(now)
         return health.is_available(now) and not is_avoided and launch not in self.table.speeds.stragglers()
 
     def _list_targets(self, source: Replica) -> list[Endpoint]:
-        """Other weights will do, since the next step is a new request."""
+        """List the endpoints that could take the source's conversations.
+
+        Other weights will do, since the next step is a new request.
+        """
         origin = source.endpoint
         return [
             endpoint

@@ -92,7 +92,10 @@ class Migrator:
             stream.feed(switch)
 
     def is_leaving_stall(self, stream: Stream) -> bool:
-        """A planned move does too, unless it waits for room on the one group that an operator named."""
+        """Return whether a preparation will take the stream off its stalled worker.
+
+        A planned move does too, unless it waits for room on the one group that an operator named.
+        """
         preparation = self.queue.preparations.get(stream)
         return preparation is not None and not (preparation.move.to and preparation.full_since)
 
@@ -214,7 +217,10 @@ class Migrator:
         return models
 
     def _must_leave_target(self, preparation: Preparation) -> bool:
-        """A stream leaves a stalled target only if there is another, which it would not stall too."""
+        """Return whether the preparation needs another target.
+
+        A stream leaves a stalled target only if there is another, which it would not stall too.
+        """
         move = preparation.move
         if self.queue.is_target_gone(preparation):
             return True
@@ -253,7 +259,10 @@ class Migrator:
                 log.info("drain.handed_over", group=group, launch=launch, moved=moved, left=len(streams) - moved)
 
     def _is_due_to_move(self, stream: Stream) -> bool:
-        """A step that was sent to the draining launch stays, while the contexts of its conversations are copied."""
+        """Return whether a drain should move this stream now.
+
+        A step that was sent to the draining launch stays, while the contexts of its conversations are copied.
+        """
         routing = stream.placement.routing
         is_invited = routing is not None and routing.by == "drain"
         return stream.preparation is None and not (is_invited and self.router.is_leaving(stream.placement.launch))

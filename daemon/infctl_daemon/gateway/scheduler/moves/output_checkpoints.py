@@ -84,7 +84,10 @@ class OutputCheckpoints:
         return self.table.prefixes[attempt.launch][(routing.replica if routing else None) or 0]
 
     def _has_room(self, attempt: Attempt) -> bool:
-        """A checkpoint needs a slot of its stream's own rank, and memory for a second copy of the output."""
+        """Return whether the attempt's replica can take a checkpoint now.
+
+        A checkpoint needs a slot of its stream's own rank, and memory for a second copy of the output.
+        """
         replica = self._find_replica(attempt)
         now = self.context.now()
         has_slot = replica.count_requests(now) < replica.endpoint.max_running
@@ -105,7 +108,10 @@ class OutputCheckpoints:
         self.table.add_foreign(endpoint.launch, 1)
 
     def _on_end(self, attempt: Attempt, request: Slice) -> None:
-        """After a failure, the next checkpoint comes at its usual time and makes up for it."""
+        """Note a checkpoint as done, even if it failed.
+
+        After a failure, the next checkpoint comes at its usual time and makes up for it.
+        """
         self._close(attempt.launch)
         self._stored[attempt] = request.end
 

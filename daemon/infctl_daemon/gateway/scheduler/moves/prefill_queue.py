@@ -175,7 +175,10 @@ class PrefillQueue(StreamObserver):
         return request is not None and request.is_likely_cause and not preparation.is_copy
 
     def is_target_stalled(self, preparation: Preparation) -> bool:
-        """A long slice makes a healthy worker suspect too, so its round must be overdue as well."""
+        """Return whether the preparation's target has stalled.
+
+        A long slice makes a healthy worker suspect too, so its round must be overdue as well.
+        """
         is_suspect = EndpointState.SUSPECT in self._read_states(preparation)
         return is_suspect and self._seconds_overdue(self._targets[preparation.replica]) > 0
 
@@ -284,7 +287,10 @@ class PrefillQueue(StreamObserver):
             target.decode_step = None
 
     def _must_await_decode(self, target: _Target, preparation: Preparation) -> bool:
-        """An engine decodes while our next round is on its way, unless other rounds keep it prefilling."""
+        """Return whether the next round must wait until the target has decoded.
+
+        An engine decodes while our next round is on its way, unless other rounds keep it prefilling.
+        """
         if preparation.route.prefill:
             return False
         if preparation.move.source.is_alive:
@@ -334,7 +340,10 @@ class PrefillQueue(StreamObserver):
         return preparation.move.source is Source.LOST and now - preparation.full_since >= MEMORY_WAIT_SECONDS
 
     def _has_room(self, preparation: Preparation) -> bool:
-        """Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there."""
+        """Return whether the target can take a slice now.
+
+        Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there.
+        """
         if preparation.move.source is Source.NONE:
             return True  # it is one of those, and would lose its place to later ones
         if preparation.move.source is Source.LOST and preparation.computed:
@@ -463,7 +472,9 @@ class PrefillQueue(StreamObserver):
 
 
 def _add_sample(target: _Target, tokens: int, depth: float, seconds: float) -> None:
-    """A round that has waited long counts with the engine's own rate.
+    """Add a round's duration to the target's cost curve.
+
+    A round that has waited long counts with the engine's own rate.
 
     Its duration would shorten the next slice, which would look slower still. Without it, a wrong curve would stay.
     """

@@ -113,7 +113,10 @@ class Preparation:
         self.on_close(self)
 
     def update_backlog(self) -> None:
-        """A prefix that was on its way when this stream was routed is in another stream's share."""
+        """Update this stream's share of its target's backlog.
+
+        A prefix that was on its way when this stream was routed is in another stream's share.
+        """
         self.uncached = backlog = self.tokens - self.cached
         if self.caching is not Caching.NONE:
             backlog = min(backlog, self.tokens - self.choice.cached)
@@ -175,7 +178,10 @@ class Preparation:
 
 
 def has_only_ids(stream: Stream) -> bool:
-    """An engine cannot cut a slice that has media, because that might split an image."""
+    """Return whether token ids alone describe the stream's context.
+
+    An engine cannot cut a slice that has media, because that might split an image.
+    """
     request = stream.job.request
     return not request.images and not any(map(request.extra.get, NOT_IN_IDS))
 

@@ -154,7 +154,7 @@ class LaunchWatch:
         return ev.NoWorker(state.epoch, no_worker.error, f"{no_worker.message}: {forecast}")
 
     async def wait_until_listed(self) -> None:
-        """The caller sets the deadline."""
+        """Wait until the launches have been listed, if requests may wait for any. The caller sets the deadline."""
         while self._unlisted and self._table.longest_launch_wait():  # noqa: ASYNC110
             await asyncio.sleep(LISTED_POLL_SECONDS)
 

@@ -92,7 +92,10 @@ class ModelDemand:
         return any(pool.may_sleep for pool in self.table.pools_of(model))
 
     def _measure(self, model: str, streams: int) -> ModelUse:
-        """A request may have no stream yet, and a stream may outlast its request."""
+        """Count the model's running and waiting requests.
+
+        A request may have no stream yet, and a stream may outlast its request.
+        """
         now = self.context.now()
         counts = self._counts.setdefault(model, _Counts())
         queue = self.admission.awaiting_launch.get(model)

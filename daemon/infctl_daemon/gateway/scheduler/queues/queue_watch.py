@@ -40,7 +40,10 @@ class QueueWatch(StreamObserver):
     _served: set[_Client] = field(default_factory=set)  # since the last check
 
     async def run(self) -> None:
-        """A wait behind the requests of the same key is no lack of progress, as long as these are served."""
+        """Tell waiting streams from time to time that their queue has advanced.
+
+        A wait behind the requests of the same key is no lack of progress, as long as these are served.
+        """
         while True:
             await asyncio.sleep(self.context.limits.no_progress / CHECKS_PER_TIMEOUT)
             streams = list(self.registry.streams.values())

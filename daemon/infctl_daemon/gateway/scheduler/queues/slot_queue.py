@@ -156,7 +156,10 @@ class SlotQueue:
         return self.slots.busy_check(stream.job.request.model, self._tenant(stream).priority)
 
     def may_prefer(self, stream: Stream) -> bool:
-        """A stream waits for better workers only once. A session has no timer, and follows its hash every time."""
+        """Return whether the stream may still wait for a better worker.
+
+        A stream waits for better workers only once. A session has no timer, and follows its hash every time.
+        """
         return self._entry(stream).preference_timer is None
 
     def hold(self, stream: Stream, preference: Preference | None = None, line: Line = Line.SLOT) -> None:
