@@ -28,7 +28,6 @@ class ReasoningFormat:
     switch: str = ""  # the template argument that turns it on or off, where the prompt's end may not show that
 
 
-_PLAIN = ReasoningFormat()
 _TAGGED = ReasoningFormat(broken_off_by="<tool_call>")
 _ALWAYS = ReasoningFormat(always=True)
 

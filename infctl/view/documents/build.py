@@ -46,10 +46,6 @@ def as_list(kind: Kind | None, items: list[Doc], revision: int | None) -> Doc:
     return {"apiVersion": m.API_VERSION, "kind": f"{title}List", "metadata": {"revision": revision}, "items": items}
 
 
-def kind_of(document: Doc) -> Kind:
-    return Kind(str(document["kind"]).lower())
-
-
 def _meta(name: str, created: str | None = None) -> m.Metadata:
     return m.Metadata(name=name, created_at=created or None)
 
