@@ -38,7 +38,7 @@ class StreamRegistry:
         self.observers: list[StreamObserver] = []
         self.reserved: Counter[str] = Counter()  # by launch: the slots held for streams that are moving there
         self._table = table
-        self._by_launch: dict[str, set[Attempt]] = {}
+        self._by_launch: dict[str, dict[Attempt, None]] = {}  # a set would order them by memory address
 
     def add(self, stream: Stream) -> None:
         self.streams[stream.id] = stream
@@ -95,12 +95,12 @@ class StreamRegistry:
         self.leave(attempt.launch, attempt)
 
     def join(self, launch: str, attempt: Attempt) -> None:
-        self._by_launch.setdefault(launch, set()).add(attempt)
+        self._by_launch.setdefault(launch, {})[attempt] = None
         self._update_load(launch, freed=False)
 
     def leave(self, launch: str, attempt: Attempt) -> None:
-        attempts = self._by_launch.get(launch, set())
-        attempts.discard(attempt)
+        attempts = self._by_launch.get(launch, {})
+        attempts.pop(attempt, None)
         if not attempts:
             self._by_launch.pop(launch, None)
         self._update_load(launch, freed=True)
