@@ -40,7 +40,7 @@ WITHDRAWN = {
     "0.3.0": [*IMAGE_DEFAULTS, *USAGE_DEFAULTS, RESPONSES_USAGE_DEFAULT],
 }
 # Stored fields that nothing reads. Records that have them open.
-UNREAD_FIELDS = ("StreamRecord.ends", "StreamRecord.said", "GatewayRecord.reserved_groups")
+UNREAD_FIELDS = ("StreamRecord.ends", "StreamRecord.said", "GatewayRecord.reserved_groups", "GatewayRecord.trials")
 
 SCRIPTS = {
     "infctl": "infctl.cli.entry",
@@ -83,7 +83,7 @@ def released(release):
     for section, subject, fact in WITHDRAWN.get(release.version, ()):
         interface[section][subject].remove(fact)
     for subject in list(interface["stored_records"]):
-        if subject.partition("[")[0] in UNREAD_FIELDS:
+        if subject.partition("[")[0].removesuffix(".*") in UNREAD_FIELDS:
             del interface["stored_records"][subject]
     return interface
 

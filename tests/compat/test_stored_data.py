@@ -69,7 +69,7 @@ SENTENCES = {"[].message", "[].evidence", "[].why"}  # of effects: text for peop
 # Working values of the rule that ADR 12 replaced. Recordings that have them open, and they are ignored.
 RETIRED = {("0.1.0", "health"): {".answered", ".second", ".progress.busy", ".progress.longest", ".busy"}}
 # Working values of earlier rules for crash blame, which nothing reads. Records that have them open.
-UNREAD = {cluster.StreamRecord: {".ends", ".said"}, gateways.GatewayRecord: {".reserved_groups"}}
+UNREAD = {cluster.StreamRecord: {".ends", ".said"}, gateways.GatewayRecord: {".reserved_groups", ".trials"}}
 
 
 def to_json(value):

@@ -97,7 +97,6 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     # every change of an endpoint up to this revision is in the gateway's routing table
     endpoints_revision: int = 0
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
-    trials: dict[str, list[int]] = msgspec.field(default_factory=dict)  # only releases up to 0.4.0 fill it
     crash_loads: dict[str, int] = msgspec.field(default_factory=dict)  # its streams on launches that have just ended
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     avoided: dict[str, str] = msgspec.field(default_factory=dict)  # ready launches that it does not choose, and why
