@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(3000)]
 ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
 SEEDS = range(5)
-MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 10)]
+MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.long) for seed in (*range(5, 10), 1232, 77129)]
 REPEATED_SEED = 1
 
 
