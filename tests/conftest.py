@@ -21,7 +21,7 @@ ENGINE_ONLY = ("test_process_faults", "test_engine_abort", "test_engine_control"
 preload.install()
 # So that a failed assert in a module that tests share shows its values, as in a test file.
 pytest.register_assert_rewrite("tests.cli", "tests.conformance", "tests.faults", "tests.parity", "tests.root")
-pytest.register_assert_rewrite("tests.support.clients", "tests.support.clusters", "tests.support.fakes", "tests.unit")
+pytest.register_assert_rewrite("tests.support.clients", "tests.support.clusters", "tests.unit")
 
 
 @pytest.hookimpl(tryfirst=True)
