@@ -34,10 +34,10 @@ async def write_plan(cluster: Hosts, launch: str = LAUNCH, *, load: float = 60.0
         hosts=[Host(node="z"), Host(node="a")],
         restart=msgspec.structs.replace(QUICK, load_deadline=load),
     )
-    revision = revision or identify(spec.model_path, "", "", 0).legacy
+    revision = revision or identify(spec.model_path, "", "", 0).content
     plan = LaunchPlan(
         launch=launch, group="g", owner="z", spec=spec, served_model="tiny", revision=revision, leader="127.0.0.1",
-        rendezvous=1, url="http://127.0.0.1:1",
+        rendezvous=1, url="http://127.0.0.1:1", content=revision,
     )  # fmt: skip
     keys = cluster.keys
     store = cluster.store
