@@ -152,7 +152,7 @@ def _make_event(letter: str, marks: Marks) -> Scenario:
         seconds=RESTART_EVENT_SECONDS if letter == "a" else EVENT_SECONDS,
     )
     if letter == "c":
-        return replace(scenario, replicas=2, agents=replace(agents, count=36), late_agents=18, seconds=235.0)
+        return replace(scenario, replicas=2, agents=replace(agents, count=36), late_agents=18, seconds=270.0)
     return scenario
 
 

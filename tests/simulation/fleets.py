@@ -31,7 +31,7 @@ from tests.support.store.etcd import BINARIES, live_etcd
 
 MODEL = "model"
 SLOTS = 256
-PATIENCE_SECONDS = 900  # of the control's operator with a restarted engine: a load, and some failed starts
+PATIENCE_SECONDS = 300  # of the control's operator with a restarted engine: a load, and some failed starts
 RESTART_SECONDS = 1.0  # systemd's, as a unit would set it
 # A careful operator's settings, which infctl makes too: without them, a crashed engine lingers for a minute.
 _QUICK_EXIT = {"SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0", "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0"}

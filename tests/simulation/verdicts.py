@@ -1,7 +1,7 @@
 """Scenarios that try a verdict where it is right and where it is mistaken. `test_verdicts.py` has a bound for each.
 
-Loads take nine minutes, and the engines have no time to spare, so a needless restart costs answers. To save CPU, an
-answer has few tokens and each takes long.
+The engines have no time to spare, so a needless restart costs answers. To save CPU, an answer has few tokens and each
+takes long.
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from infctl_daemon.node.launch import hub
 from infctl_daemon.node.launch.hub_child import HubReport
 from infctl_daemon.proc import tree as process_tree
 from tests.simulation.agents import Agents, Step, send
+from tests.simulation.engines import LOAD_SECONDS
 from tests.simulation.fleets import MODEL, Fleet
 from tests.simulation.gpus import Gpus
 from tests.simulation.poison import hang_on_poison
@@ -38,18 +39,16 @@ from tests.simulation.system.kernel import Process
 from tests.soak.workload import POISON_BYTE
 
 POISON = len(SPECIALS) + POISON_BYTE
-LOAD_SECONDS = 540
-NO_LOAD_SECONDS = 400  # if no engine has to load
-ONE_LOAD_SECONDS = 900  # a fault of some minutes, a load, and some work after it
-TWO_CRASHES_SECONDS = 1200  # two loads, and some work after them
-TWO_LOADS_SECONDS = ONE_LOAD_SECONDS + LOAD_SECONDS
+NO_LOAD_SECONDS = 150  # if no engine has to load; a needless load would take most of it
+ONE_LOAD_SECONDS = 240  # a load, and some work after it
+TWO_LOADS_SECONDS = 400  # or a fault of some minutes and one load
+OUTAGE_SECONDS = 120  # longer than every lease and every wait for a lost node
 CRASH_SECONDS = 30  # from a start that fails to its exception
 XID_SECONDS = BURST_SECONDS + 10  # between two faults that count separately
 POLL_SECONDS = 2.0
-WARM_UP_SECONDS = 30
 AGENTS_PER_REPLICA = 4
 OTHER_MODEL = "other"
-_AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=30, retry_seconds=5)
+_AGENTS = Agents(0, context_tokens=400, tool_tokens=20, output_tokens=10, retry_seconds=5)
 # Each stream adds about as much to a step as it gains, so the work that gets done follows the number of engines.
 _COSTS = ("--sim-decode-seconds", "0.1", "--sim-decode-seconds-each", "0.2", "--sim-steps-per-turn", "1")
 _POISON_FLAGS = ("--sim-poison-token", str(POISON))
@@ -57,7 +56,7 @@ _LATE_POISON_FLAGS = (*_POISON_FLAGS, "--sim-poison-after", "10")
 _NEW_FLAGS = ("--sim-decode-seconds-each", "0.16")  # a better version
 
 
-def lighten(fleet: Fleet) -> None:
+def _lighten(fleet: Fleet) -> None:
     """Scale the canary and the warm-up as the answers are. Idle polls take most of the CPU, so there are fewer."""
     fleet.pool["canary"] = {"tokens": 1}
     warmup.ROUNDS = ((1, 1),)
@@ -106,7 +105,7 @@ async def _inject_for(seconds: float, kind: str, fleet: Fleet, **fields) -> None
 
 async def _send_poison(fleet: Fleet) -> None:
     """The client waits through every load."""
-    client = Agents(1, output_tokens=300, timeout=TWO_LOADS_SECONDS)
+    client = Agents(1, output_tokens=300, timeout=3600)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http:
         await send(http, fleet.url, [300, POISON], client, Step(0))
 
@@ -124,7 +123,7 @@ async def _crash_in_a_prefill(fleet: Fleet) -> None:
 
 
 async def _kill_without_store(fleet: Fleet) -> None:
-    await asyncio.gather(fleet.freeze_store(300), fleet.kill_engine(0))
+    await asyncio.gather(fleet.freeze_store(OUTAGE_SECONDS), fleet.kill_engine(0))
 
 
 def _hang_on_poison(_: Fleet) -> None:
@@ -135,7 +134,7 @@ def _hang_on_poison(_: Fleet) -> None:
 
 
 async def _roll_out_failing_starts(fleet: Fleet) -> None:
-    crashes = _crash_ranks(ONE_LOAD_SECONDS, lambda rank: _NEW_FLAGS[-1] in rank.parent.argv)
+    crashes = _crash_ranks(math.inf, lambda rank: _NEW_FLAGS[-1] in rank.parent.argv)
     await asyncio.gather(crashes, fleet.roll_out(*_NEW_FLAGS))
 
 
@@ -157,11 +156,11 @@ async def _roll_out_crashing_warm_up(fleet: Fleet) -> None:
 
 async def _break_host(fleet: Fleet) -> None:
     fleet.add_spare_host()
-    await _crash_ranks(ONE_LOAD_SECONDS, _is_on_first_host)
+    await _crash_ranks(math.inf, _is_on_first_host)
 
 
-async def _break_starts_for_four_minutes(_: Fleet) -> None:
-    await _crash_ranks(240, _is_on_first_host)
+async def _break_starts_for_a_while(_: Fleet) -> None:
+    await _crash_ranks(OUTAGE_SECONDS, _is_on_first_host)
 
 
 # Canaries
@@ -257,7 +256,7 @@ async def _ask_broken_model(fleet: Fleet) -> None:
 async def _swap_during_long_answer(fleet: Fleet) -> None:
     """The answer takes about as long as a load."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http, asyncio.TaskGroup() as tasks:
-        tasks.create_task(send(http, fleet.url, [300], replace(_AGENTS, output_tokens=500), Step(0)))
+        tasks.create_task(send(http, fleet.url, [300], replace(_AGENTS, output_tokens=120), Step(0)))
         await asyncio.sleep(10)
         await _ask_other_model(fleet)
 
@@ -280,13 +279,11 @@ def _make(
         replicas=replicas,
         agents=replace(_AGENTS, count=AGENTS_PER_REPLICA * replicas),
         engine_args=(*_COSTS, *flags),
-        load_seconds=LOAD_SECONDS,
-        warm_up_seconds=WARM_UP_SECONDS,
         seconds=seconds,
         must_recover=False,
         can_be_real=False,
         sample_seconds=POLL_SECONDS,
-        set_up=(lighten, *set_up),
+        set_up=(_lighten, *set_up),
         **fields,
     )
 
@@ -304,37 +301,37 @@ def _with_long_contexts(scenario: Scenario) -> Scenario:
 VERDICT_SCENARIOS = {
     "no-fault": _make(_no_fault, NO_LOAD_SECONDS),
     # The verdict is right.
-    "poison-resent": _make(_resend_poison, TWO_CRASHES_SECONDS, flags=_POISON_FLAGS),
+    "poison-resent": _make(_resend_poison, TWO_LOADS_SECONDS, flags=_POISON_FLAGS),
     "late-poison-resent": _make(_resend_poison, TWO_LOADS_SECONDS, flags=_LATE_POISON_FLAGS),
-    "hanging-poison-resent": _make(_resend_poison, TWO_CRASHES_SECONDS, _hang_on_poison, flags=_POISON_FLAGS),
+    "hanging-poison-resent": _make(_resend_poison, 700, _hang_on_poison, flags=_POISON_FLAGS),
     "overload": _make(_no_fault, TWO_LOADS_SECONDS, flags=("--sim-crash-above-running", "9"), late_agents=16),
     "wrong-answers": _make(partial(_inject, "wrong_token", mode="flat"), ONE_LOAD_SECONDS),
     "wrong-first-vote": _make(_start_wrong_host_first, ONE_LOAD_SECONDS, replicas=3),
-    "failing-requests": _make(partial(_inject_for, 240, "refuse", mode="503"), NO_LOAD_SECONDS),
-    "deadlock": _make(partial(_inject, "slow", factor=10**6), TWO_LOADS_SECONDS, replicas=1),
+    "failing-requests": _make(partial(_inject_for, OUTAGE_SECONDS, "refuse", mode="503"), NO_LOAD_SECONDS),
+    "deadlock": _make(partial(_inject, "slow", factor=10**6), 540, replicas=1),
     "crash-without-store": _make(_kill_without_store, ONE_LOAD_SECONDS, replicas=1),
-    "bad-rollout": _make(_roll_out_failing_starts, ONE_LOAD_SECONDS),
+    "bad-rollout": _make(_roll_out_failing_starts, TWO_LOADS_SECONDS),
     "hub-outage": _make(_roll_out_without_hub, NO_LOAD_SECONDS),
-    "bad-host": _make(_break_host, ONE_LOAD_SECONDS),
+    "bad-host": _make(_break_host, TWO_LOADS_SECONDS),
     "xid-hang": _make(_hang_after_xid, ONE_LOAD_SECONDS, _use_gpus, replicas=1),
-    "bad-gpu": _make(_break_gpu, ONE_LOAD_SECONDS, _use_gpus, replicas=1),
-    "broken-model": _make_swap(_ask_broken_model, 1800, _never_back_off),
-    "long-answer": _make_swap(_swap_during_long_answer, TWO_CRASHES_SECONDS, _hold_every_request),
+    "bad-gpu": _make(_break_gpu, 540, _use_gpus, replicas=1),
+    "broken-model": _make_swap(_ask_broken_model, 700, _never_back_off),
+    "long-answer": _make_swap(_swap_during_long_answer, ONE_LOAD_SECONDS, _hold_every_request),
     # A verdict would be mistaken, or soon outdated.
     "three-errors": _make(partial(_inject, "wire", do="http_500", count=3), NO_LOAD_SECONDS),
-    "short-freeze": _make(lambda fleet: fleet.freeze_engine(0, 30), NO_LOAD_SECONDS),
+    "short-freeze": _make(lambda fleet: fleet.freeze_engine(0, 30), NO_LOAD_SECONDS, has_first_load=True),
     "long-step": _make(partial(_inject_for, 60, "slow", factor=10**6), NO_LOAD_SECONDS),
     "short-cut": _make(lambda fleet: fleet.cut_engine(0, 3), NO_LOAD_SECONDS),
-    "lost-daemon": _make(lambda fleet: fleet.kill_daemon(0, 300), NO_LOAD_SECONDS),
-    "cut-daemon": _make(lambda fleet: fleet.cut_daemon(0, 300), NO_LOAD_SECONDS),
-    "store-outage": _make(lambda fleet: fleet.freeze_store(300), NO_LOAD_SECONDS),
-    "foreign-xids": _make(_log_foreign_xids, NO_LOAD_SECONDS, _use_gpus),
-    "software-xids": _make(partial(_crash_with_xids, 2), ONE_LOAD_SECONDS, _use_gpus),
-    "failing-starts": _make(_break_starts_for_four_minutes, ONE_LOAD_SECONDS),
+    "lost-daemon": _make(lambda fleet: fleet.kill_daemon(0, OUTAGE_SECONDS), NO_LOAD_SECONDS),
+    "cut-daemon": _make(lambda fleet: fleet.cut_daemon(0, OUTAGE_SECONDS), NO_LOAD_SECONDS),
+    "store-outage": _make(lambda fleet: fleet.freeze_store(OUTAGE_SECONDS), NO_LOAD_SECONDS),
+    "foreign-xids": _make(_log_foreign_xids, ONE_LOAD_SECONDS, _use_gpus),
+    "software-xids": _make(partial(_crash_with_xids, 2), TWO_LOADS_SECONDS, _use_gpus),
+    "failing-starts": _make(_break_starts_for_a_while, TWO_LOADS_SECONDS),
     # A rule costs more than doing nothing.
-    "late-poison-once": _make(_send_poison, TWO_CRASHES_SECONDS, flags=_LATE_POISON_FLAGS),
-    "late-hanging-poison-once": _make(_send_poison, TWO_CRASHES_SECONDS, _hang_on_poison, flags=_LATE_POISON_FLAGS),
-    "innocent-suspect": _with_long_contexts(_make(_crash_in_a_prefill, 700)),
+    "late-poison-once": _make(_send_poison, ONE_LOAD_SECONDS, flags=_LATE_POISON_FLAGS),
+    "late-hanging-poison-once": _make(_send_poison, 540, _hang_on_poison, flags=_LATE_POISON_FLAGS),
+    "innocent-suspect": _with_long_contexts(_make(_crash_in_a_prefill, NO_LOAD_SECONDS)),
     "crashing-warm-up": _make(_roll_out_crashing_warm_up, TWO_LOADS_SECONDS),
-    "late-thaw": _make(lambda fleet: fleet.freeze_engine(0, 320), TWO_CRASHES_SECONDS, has_first_load=True),
+    "late-thaw": _make(lambda fleet: fleet.freeze_engine(0, LOAD_SECONDS + 20), TWO_LOADS_SECONDS, has_first_load=True),
 }

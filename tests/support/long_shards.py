@@ -12,6 +12,7 @@ BIN = Path(sys.executable).parent
 
 # Globs under tests/, each perhaps with a test's name. A test belongs to the first shard that matches it.
 SHARDS = {
+    "verdicts": ("simulation/test_verdicts.py",),
     "simulation": ("simulation",),
     "soak": ("soak",),
     "compat": ("compat",),
