@@ -153,6 +153,7 @@ async def test_a_killed_main_process_does_not_end_its_stream(cluster: Cluster, e
     assert seen.cached == seen.usage["prompt_tokens"] - 1, "what the first worker had cached, not the second"
 
 
+@pytest.mark.simulated
 async def test_stream_leaves_a_frozen_rank(cluster: Cluster, expected: Seen) -> None:
     rank = await cluster.rank("a", 1)
     seen, task = await start(cluster, TOKENS, at=40)
@@ -167,6 +168,7 @@ async def test_stream_leaves_a_frozen_rank(cluster: Cluster, expected: Seen) -> 
     assert seen.gap_over(stopped_at) < MAX_GAP_SECONDS
 
 
+@pytest.mark.simulated
 async def test_suspect_group_gets_no_new_requests(cluster: Cluster) -> None:
     """Nothing runs on it, so no gateway can have noticed: its daemon says so in the endpoint."""
     (before,) = await cluster.ready("a")
@@ -209,6 +211,7 @@ async def test_a_frozen_group_does_not_hold_its_stream(cluster: Cluster, expecte
     assert seen.gap_over(stopped_at) < MAX_GAP_SECONDS
 
 
+@pytest.mark.simulated
 async def test_a_frozen_detokenizer_does_not_hold_its_stream(cluster: Cluster, expected: Seen) -> None:
     """Its scheduler goes on, and so does its heartbeat; only nothing comes out."""
     (frozen,) = [p for p in await cluster.tree("a") if "detokenizer" in " ".join(p.cmdline())]
@@ -222,6 +225,7 @@ async def test_a_frozen_detokenizer_does_not_hold_its_stream(cluster: Cluster, e
     assert max(b - a for a, b in pairwise(seen.times)) > 1.0, "nobody was called mute before his time"
 
 
+@pytest.mark.simulated
 async def test_eof_moves_the_stream_without_a_notice(cluster: Cluster, expected: Seen) -> None:
     """The daemon is frozen too: only the broken connection tells."""
     tree = await cluster.tree("a")
@@ -250,6 +254,7 @@ async def list_migration_reasons(cluster: Cluster, stream: str) -> list[str]:
     return [event.message for event in events if event.subject == f"stream/{stream}"]
 
 
+@pytest.mark.simulated
 async def test_a_rank_dies_while_etcd_is_frozen_and_streams_move(cluster: Cluster, expected: Seen) -> None:
     rank = await cluster.rank("a", 1)
     before = await cluster.endpoint("a")
@@ -269,6 +274,7 @@ async def test_a_rank_dies_while_etcd_is_frozen_and_streams_move(cluster: Cluste
     await cluster.ready("a", above=before.generation)
 
 
+@pytest.mark.simulated
 async def test_a_stream_alone_on_its_pool_waits_for_the_new_launch(cluster: Cluster, expected: Seen) -> None:
     rank = await cluster.rank("a", 0)
     tree_b = await cluster.tree("b")
@@ -285,6 +291,7 @@ async def test_a_stream_alone_on_its_pool_waits_for_the_new_launch(cluster: Clus
                 process.resume()
 
 
+@pytest.mark.simulated
 async def test_after_the_notice_no_request_goes_to_the_old_launch(cluster: Cluster) -> None:
     before = await cluster.endpoint("a")
     assert before
@@ -329,6 +336,7 @@ async def test_a_hundred_streams_outlive_their_group(cluster: Cluster, expected:
     assert len({s.stream for s in streams}) == 100
 
 
+@pytest.mark.simulated
 async def test_unreplayable_stream_ends_not_recoverable(cluster: Cluster) -> None:
     seen, task = await start(cluster, 2000, at=20, watermark={"enabled": True})
     assert seen.headers["x-infctl-recovery"] == "none; reason=watermark"

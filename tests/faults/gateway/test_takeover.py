@@ -32,8 +32,8 @@ from tests.support.network.proxy import proxy_to
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
 DOCS = Path(__file__).parents[3] / "docs"
-FAST = ("--sim-decode-seconds", "0.01")
-TOKENS = 800  # eight seconds: what is to happen in mid-stream does so on a machine that stood still, too
+SIM = ("--sim-decode-seconds", "0.03")  # each step costs CPU, so few slow ones fill the time
+TOKENS = 300  # nine seconds: what is to happen in mid-stream does so on a machine that stood still, too
 ENDLESS = 4000  # it runs for longer than any lease
 RESUME = {"x-infctl-resume": "on"}
 CONFIG = """\
@@ -48,7 +48,7 @@ limits: {leaseTtlSeconds: 3}
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
     (folder / "gateway.yaml").write_text(CONFIG)
-    async with running(folder, tp=1, sim=FAST, gateway=command(folder)) as cluster:
+    async with running(folder, tp=1, sim=SIM, gateway=command(folder)) as cluster:
         yield cluster
 
 
@@ -120,6 +120,7 @@ async def test_thawed_gateway_is_fenced(cluster: Cluster, expected: Seen, neighb
     assert_whole(await come_back(neighbour, Seen(headers=seen.headers)), expected)
 
 
+@pytest.mark.simulated
 async def test_owner_without_etcd_is_relayed(cluster: Cluster, expected: Seen) -> None:
     async with proxy_to(cluster.etcd.endpoint) as link:
         url = await start_gateway(cluster, "gw6", "--endpoints", link.endpoint)
@@ -138,6 +139,7 @@ async def test_owner_without_etcd_is_relayed(cluster: Cluster, expected: Seen) -
         assert record and (record.owner, record.term) == ("gw6", 1), "an owner that answers keeps its stream"
 
 
+@pytest.mark.simulated
 async def test_unwritten_stream_is_not_called_lost_after_an_outage(cluster, expected):
     async with proxy_to(cluster.etcd.endpoint) as owner_link, proxy_to(cluster.etcd.endpoint) as other_link:
         owner = await start_gateway(cluster, "late-owner", "--endpoints", owner_link.endpoint)
@@ -164,6 +166,7 @@ async def test_unwritten_stream_is_not_called_lost_after_an_outage(cluster, expe
         assert_whole(await come_back(other, Seen(headers=seen.headers)), expected)
 
 
+@pytest.mark.simulated
 async def test_remote_cancel_is_not_replayed_by_a_cut_off_owner(
     cluster: Cluster,
 ) -> None:
@@ -193,6 +196,7 @@ async def test_remote_cancel_is_not_replayed_by_a_cut_off_owner(
     kill(cluster, "gw11")
 
 
+@pytest.mark.simulated
 async def test_cancel_after_the_owner_restarted(cluster: Cluster) -> None:
     url = await start_gateway(cluster, "gw12")
     (deleted, first), (cancelled, second) = [await begin(url, 20, tokens=ENDLESS) for _ in range(2)]
@@ -320,6 +324,7 @@ async def test_choices_with_logprobs_survive_a_takeover(cluster: Cluster) -> Non
     assert [record and record.term for record in records] == [2, 2]
 
 
+@pytest.mark.simulated
 async def test_unseeded_samples_are_generated_again_after_a_takeover(cluster: Cluster) -> None:
     url = await start_gateway(cluster, "unseeded")
 
@@ -380,6 +385,7 @@ async def test_a_restart_loses_no_stream_whose_client_comes_back(cluster: Cluste
     assert cluster.processes["gw8"].wait(20) == 0
 
 
+@pytest.mark.simulated
 async def test_an_idempotency_key_joins_the_first_request_at_any_gateway(
     cluster: Cluster, expected: Seen, neighbour: str
 ) -> None:
@@ -401,6 +407,7 @@ async def read_completed_record(cluster: Cluster, stream: str) -> object:
     return record if record and record.state == "COMPLETED" else None
 
 
+@pytest.mark.simulated
 async def test_takeover_race_and_second_takeover(cluster: Cluster, expected: Seen, neighbour: str) -> None:
     patient = cluster.folder / "patient.yaml"  # its lease outlives this test: who waits for the end of it is found out
     patient.write_text(CONFIG.replace("leaseTtlSeconds: 3", "leaseTtlSeconds: 60"))
