@@ -47,6 +47,7 @@ def fast_start(*, fork: bool = True, torch_compile: bool = False, architecture: 
     return {
         "SGLANG_DISABLED_MODEL_ARCHS": ",".join(model.stem for model in models if model.stem != architecture),
         "OMP_NUM_THREADS": "1",  # idle OpenMP threads spin, and the ranks already fill both cores
+        "TORCH_EXTENSIONS_DIR": str(cache_home() / "torch-extensions"),  # or each test's new home compiles them again
         "TORCHDYNAMO_DISABLE": "0" if torch_compile else "1",
         **({"PYTHONPATH": str(Path(__file__).with_name("sglang_site"))} if fork else {}),
     }
