@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl.domain.routing.moves.checkpoints import MIN_OUTPUT_TOKENS
 from infctl_engine.kv_tier import COUNTS
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
@@ -28,8 +27,9 @@ pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1800)]
 ARCHITECTURES = {"llama": "llama", "gemma3": "gemma3_causal", "lfm2": "lfm2"}
 FLAGS = ("--max-mamba-cache-size", "64", "--chunked-prefill-size", "512")
 PROMPT_TOKENS = 650
-KILL_AT = 2000
-OUTPUT_TOKENS = 2600
+KILL_AT = 1500  # after several checkpoints, and in a context so long that they come after each sixteenth of it
+OUTPUT_TOKENS = 2100
+MOVED_TOKENS = 400  # too few for a checkpoint; a move ends within about 50
 
 
 @contextlib.asynccontextmanager
@@ -68,12 +68,12 @@ async def read_counts(cluster, group):
 async def check_move(cluster):
     before = await count_prefilled(cluster, "b")
     seen = Seen()
-    request = body(prompt_of("move", 2000), MIN_OUTPUT_TOKENS - 1)
+    request = body(prompt_of("move", 2000), MOVED_TOKENS)
     stream = asyncio.create_task(watch(cluster.url, request, seen, group="a", timeout=600))
     await until(lambda: seen.ids, 300, "the answer begins")
     await migrate_stream(cluster.store, cluster.keys, seen.stream, to="b")
     await stream
-    assert (len(seen.ids), seen.broken) == (MIN_OUTPUT_TOKENS - 1, [])
+    assert (len(seen.ids), seen.broken) == (MOVED_TOKENS, [])
     context = seen.recomputed
     (log,) = (cluster.folder / "node/logs").glob("b-*.log")
     found = max(map(int, re.findall(r"#cached-token: (\d+)", log.read_text())))
@@ -127,15 +127,21 @@ async def check_crash(cluster):
 
 
 @pytest.mark.parametrize(
-    ("family", "page_size"), [pytest.param("llama", 64, marks=pytest.mark.long), ("lfm2", 1), ("gemma3", 64)]
+    ("family", "page_size", "checks"),
+    [
+        pytest.param("lfm2", 1, [check_move, check_crash], id="lfm2"),
+        pytest.param("gemma3", 64, [check_move], id="gemma3-move"),
+        pytest.param("gemma3", 64, [check_crash], id="gemma3-crash", marks=pytest.mark.long),
+        pytest.param("llama", 64, [check_move, check_crash], id="llama", marks=pytest.mark.long),
+    ],
 )
-async def test_crash_and_move_find_the_context(tmp_path, family, page_size):
+async def test_crash_and_move_find_the_context(tmp_path, family, page_size, checks):
     (path := tmp_path / "kv").mkdir()
     async with serve_family(tmp_path, family, pool_with_store(path)) as cluster:
         assert (await (await to_engine(cluster, "a", "/server_info", method="GET")).json())["page_size"] == page_size
         await check_gap_is_filled(cluster, path)
-        await check_move(cluster)
-        await check_crash(cluster)
+        for check in checks:
+            await check(cluster)
 
 
 @pytest.mark.long
