@@ -16,8 +16,8 @@ from tests.support.monitoring import log_tail
 from tests.support.processes import preload
 
 STARTED = pytest.StashKey[float]()
-# Their variants on SGLang run none of our code, so only another SGLang or a changed test can make them fail.
-ENGINE_ONLY = ("test_process_faults", "test_engine_abort", "test_engine_control")
+# Their variants on SGLang run no daemon or gateway, so only another SGLang or a changed test can make them fail.
+ENGINE_ONLY = ("test_process_faults", "test_engine_abort", "test_engine_control", "test_engine_nodes")
 preload.install()
 # So that a failed assert in a module that tests share shows its values, as in a test file.
 pytest.register_assert_rewrite("tests.cli", "tests.conformance", "tests.faults", "tests.parity", "tests.root")
@@ -33,7 +33,8 @@ def pytest_collection_modifyitems(items):
         if item.get_closest_marker("sglang"):
             shared = [name for name in ("kind", "shared_rig", "smollm_cluster") if name in item.fixturenames]
             item.add_marker(pytest.mark.xdist_group(shared[0] if shared else item.path.stem))
-            if item.path.parent.name == "conformance" and item.path.stem in ENGINE_ONLY:
+            is_engine_only = item.path.stem in ENGINE_ONLY or "two_ranks" in item.fixturenames
+            if item.path.parent.name == "conformance" and is_engine_only:
                 item.add_marker(pytest.mark.long)
         elif item.get_closest_marker("root"):
             # These two take minutes and have their own networks. Some of the others share the default ports.

@@ -24,6 +24,10 @@ MAX_SLICING_COST = 2.0  # on the time of a prefill, for the decode steps between
 MAX_HARM = 0.03  # of the throughput
 
 
+def mark_long(*names):
+    return [pytest.param(name, marks=pytest.mark.long) for name in names]
+
+
 def compare(name, folder):
     infctl = simulate_scenario(SCENARIOS[name], Infctl, folder)
     control = simulate_control(SCENARIOS[name], folder)
@@ -39,13 +43,13 @@ def compare_without_errors(name, folder):
     return infctl, control
 
 
-@pytest.mark.parametrize("name", ["freeze", "cut-off", "kill-daemon", "two-kills"])
+@pytest.mark.parametrize("name", ["freeze", *mark_long("cut-off", "kill-daemon", "two-kills")])
 def test_clients_notice_no_error(tmp_path, name):
     infctl, control = compare_without_errors(name, tmp_path)
     assert infctl.longest_pause <= control.longest_pause + 1
 
 
-@pytest.mark.parametrize("name", ["kill", "hung-store", "lost-history", "wrong-clocks", "poison"])
+@pytest.mark.parametrize("name", ["kill", *mark_long("hung-store", "lost-history", "wrong-clocks", "poison")])
 def test_crash_under_long_contexts_costs_only_a_pause(tmp_path, name):
     """An accepted loss: infctl prefills the lost contexts in slices, so that other streams go on meanwhile."""
     infctl, control = compare_without_errors(name, tmp_path)
