@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from infctl.domain.errors import ConfigError
+from infctl.domain.errors import ConfigError, InfctlError
 
 
 @contextmanager
@@ -16,7 +16,8 @@ def open_replacement(path: Path, *, mode: int = 0o666, durable: bool = True) -> 
 
     The umask applies to `mode`. A `durable` file survives a power loss. Threads and processes may write at once.
     """
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.{threading.get_native_id()}.tmp")
+    name = os.fsdecode(os.fsencode(path.name)[:200])  # with the suffix, it must fit in 255 bytes
+    temporary = path.with_name(f".{name}.{os.getpid()}.{threading.get_native_id()}.tmp")
     temporary.unlink(missing_ok=True)  # a killed writer's file may have another mode
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
@@ -34,6 +35,18 @@ def open_replacement(path: Path, *, mode: int = 0o666, durable: bool = True) -> 
             os.fsync(folder)
         finally:
             os.close(folder)
+
+
+@contextmanager
+def open_export(path: Path) -> Iterator[BinaryIO]:
+    """Yield a private file that replaces the one that a user has named. Raises InfctlError."""
+    try:
+        if path.is_symlink() or (path.exists() and not path.is_file()):  # root would replace /dev/stdout itself
+            raise OSError("not a regular file")
+        with open_replacement(path, mode=0o600, durable=False) as file:
+            yield file
+    except OSError as error:
+        raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
 
 
 def list_temporaries(folder: Path, name: str = "*") -> list[Path]:

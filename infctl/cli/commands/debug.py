@@ -11,8 +11,7 @@ from infctl.cli.options import ClusterFlags
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.support_bundle import collect, write
-from infctl.config.replace_file import open_replacement
-from infctl.domain.errors import InfctlError
+from infctl.config.replace_file import open_export
 from infctl.view.humanize import size
 
 HELP = "Collect diagnostics for a bug report."
@@ -54,11 +53,8 @@ async def _bundle(file: str, cluster_flags: ClusterFlags) -> None:
     files = await collect(cluster_target)
     folder = f"infctl-{cluster_target.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     path = Path(file or f"{folder}.tar.gz")
-    try:
-        with open_replacement(path, mode=0o600, durable=False) as archive:
-            write(files, folder, archive)
-    except OSError as error:
-        raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
+    with open_export(path) as archive:
+        write(files, folder, archive)
     for missing in files["about.json"]["missing"]:
         io.err(f"warning: missing from the bundle: {io.printable(missing)}")
     io.out(f"{path}  {size(path.stat().st_size)}")

@@ -20,8 +20,8 @@ from infctl.client.diagnose.fault_bundle import collect_fault
 from infctl.client.diagnose.incidents import IncidentResults, fetch, fetch_all, find_incident
 from infctl.client.diagnose.support_bundle import write
 from infctl.client.state.read import read_prefixes
-from infctl.config.replace_file import open_replacement
-from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, PartialFailure, UsageError
+from infctl.config.replace_file import open_export
+from infctl.domain.errors import NodeUnreachable, NotFound, PartialFailure, UsageError
 from infctl.store.records.cluster import NodeLease
 from infctl.view.gpu.incidents import as_documents, describe
 from infctl.view.humanize import age, size
@@ -149,11 +149,8 @@ async def _export(incident: str, file: str, node: str, cluster_flags: ClusterFla
         sys.stdout.buffer.flush()
         return
     path = Path(file or f"{info.id}.tar.gz")
-    try:
-        with open_replacement(path, mode=0o600, durable=False) as archive:
-            written = await fetch(lease, cluster_target, info.id, archive)
-    except OSError as error:
-        raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
+    with open_export(path) as archive:
+        written = await fetch(lease, cluster_target, info.id, archive)
     io.out(f"{path}  {size(written)}")
 
 
@@ -167,11 +164,8 @@ async def _export_fault(name: str, file: str, cluster_target: ClusterTarget) -> 
         sys.stdout.buffer.flush()
         return
     path = Path(file or f"fault-{name}.tar.gz")
-    try:
-        with open_replacement(path, mode=0o600, durable=False) as archive:
-            write(files, f"fault-{name}", archive)
-    except OSError as error:
-        raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
+    with open_export(path) as archive:
+        write(files, f"fault-{name}", archive)
     io.out(f"{path}  {size(path.stat().st_size)}")
 
 

@@ -14,7 +14,7 @@ from infctl.client.connect import open_cluster
 from infctl.client.diagnose.replay import build_export, read_export, text_of
 from infctl.client.diagnose.replay import replay as run
 from infctl.client.query.streams import fetch_details
-from infctl.config.replace_file import open_replacement
+from infctl.config.replace_file import open_export
 from infctl.config.security.read_api import read_token
 from infctl.domain.errors import InfctlError, UsageError
 
@@ -57,11 +57,8 @@ async def _export(stream: str, file: str, cluster_flags: ClusterFlags) -> None:
     assert details.info is not None
     stream_export = build_export(details.record, details.info)
     path = Path(file or f"{details.record.stream}.json")
-    try:
-        with open_replacement(path, mode=0o600, durable=False) as output:
-            output.write(text_of(stream_export).encode())
-    except OSError as error:
-        raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
+    with open_export(path) as output:
+        output.write(text_of(stream_export).encode())
     io.out(f"{path}  {len(stream_export.status.token_ids)} tokens, {stream_export.status.phase}")
 
 

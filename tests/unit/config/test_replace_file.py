@@ -1,9 +1,14 @@
-"""A file's text is never more public than the file."""
+"""A file's text is never more public than the file, and an export replaces only a regular file."""
 
+import os
 import subprocess
 import sys
+from pathlib import Path
 
-from infctl.config.replace_file import replace_file
+import pytest
+
+from infctl.config.replace_file import open_export, replace_file
+from infctl.domain.errors import InfctlError
 
 DIES_WHILE_WRITING = """
 import os, pathlib, sys
@@ -27,3 +32,21 @@ def test_a_public_file_stays_public(tmp_path):
     path.chmod(0o644)
     replace_file(path, "new")
     assert (path.read_text(), path.stat().st_mode & 0o777) == ("new", 0o644)
+
+
+@pytest.mark.parametrize("name", ["x" * 255, "模" * 85], ids=["ascii", "chinese"])
+def test_the_longest_name_can_be_written(tmp_path, name):
+    with open_export(tmp_path / name) as file:
+        file.write(b"new")
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: "new"}
+
+
+@pytest.mark.parametrize("name", ["link", "pipe", "."])
+def test_an_export_leaves_a_special_file_alone(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    Path("redirected").touch()
+    Path("link").symlink_to("redirected")  # like /dev/stdout
+    os.mkfifo("pipe")
+    with pytest.raises(InfctlError, match="not a regular file"), open_export(Path(name)):
+        pass
+    assert Path("link").is_symlink() and Path("pipe").is_fifo()
