@@ -5,6 +5,7 @@ Help and `infctl version` are answered before the command tree or any slow modul
 
 import os
 import sys
+from io import TextIOWrapper
 lazy import gc
 lazy from collections.abc import Sequence
 lazy from typing import NoReturn
@@ -21,6 +22,8 @@ _JSON_WORDS = frozenset({"-ojson", "-o=json", "--output=json", "--json", "-ojson
 
 
 def main(argv: Sequence[str] | None = None) -> None:
+    if isinstance(sys.stdout, TextIOWrapper):  # JSON must be UTF-8, whatever the locale
+        sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
     _exit_now(run(list(sys.argv[1:] if argv is None else argv)))
 
 

@@ -160,3 +160,10 @@ def test_xid_imports_no_etcd_or_daemon() -> None:
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
     loaded = set(process.stderr.splitlines()[-1].split())
     assert loaded & {"grpc", "asyncio", "yaml", "infctl.store.records", "infctl_daemon"} == set()
+
+
+def test_json_is_utf8_in_an_ascii_locale(xid: RunXid, env: dict[str, str]) -> None:
+    env |= {"LC_ALL": "C", "PYTHONUTF8": "0"}
+    process = xid("parse", "-o", "json", stdin=f"{HEAD}13, pid=12, name=训练é, Graphics Exception\n")
+    assert process.returncode == 0, process.stderr
+    assert "训练é" in str(json.loads(process.stdout))
