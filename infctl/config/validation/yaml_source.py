@@ -141,7 +141,8 @@ def read_text(source: BinaryIO, file: str) -> str:
     except yaml.reader.ReaderError as error:
         line = raw.count(b"\n", 0, error.position) + 1
         raise ConfigError(f"{file}:{line}: not UTF-8 text ({error.reason} at byte {error.position})") from None
-    return re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff").removesuffix("\0"))
+    text = re.sub(r"(?m)^\ufeff", "", text)  # files that `cat` has joined have a mark each
+    return re.sub(r"\r\n?", "\n", text.removesuffix("\0"))
 
 
 def parse(text: str, file: str) -> list[Document]:

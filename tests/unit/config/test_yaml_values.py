@@ -8,6 +8,7 @@ from infctl.config.daemons.load import load_config
 from infctl.config.daemons.node import NodeConfig
 from infctl.config.documents.load import load_documents
 from infctl.config.security.api_keys import read_keys
+from infctl.config.validation.yaml_source import parse, read_file
 from infctl.domain.errors import ConfigError
 
 HEAD = """\
@@ -91,6 +92,13 @@ def test_configurations_follow_the_same_rules(tmp_path, encoding):
     file.write_text("journal: {mode: off, quotaBytes: 8e9}\n", encoding=encoding)
     journal = load_config(GatewayConfig, file).journal
     assert (journal.mode, journal.quota_bytes) == ("off", 8_000_000_000)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_joined_files_may_each_have_a_byte_order_mark(tmp_path, encoding):
+    file = tmp_path / "joined.yaml"
+    file.write_bytes("a: 1\r\n---\r\n".encode(encoding) + "# second\r\nb: 2\r\n".encode(encoding))
+    assert [document.data for document in parse(read_file(file), file.name)] == [{"a": 1}, {"b": 2}]
 
 
 def test_keys_follow_the_same_rules():
