@@ -60,7 +60,7 @@ async def refuse_old_programs(store: Store, keys: Keys, warn: Callable[[str], No
         programs = await _list_programs(store, keys)
         if not (problem := describe_old_programs({program.name: program.version for program, _ in programs})):
             return
-        if any(program.version == __version__ for program, _ in programs):
+        if any(_minor_of(program.version) >= _minor_of(__version__) for program, _ in programs):
             return warn(f"{problem}; upgrade them to {PREVIOUS_RELEASE}")
         warn(f"{problem}; checking whether they still run")
         if await _is_any_renewed(store, {lease for program, lease in programs if is_too_old(program.version)}):

@@ -1,5 +1,7 @@
 """An old program that turns up in an upgraded cluster keeps nothing from starting."""
 
+import asyncio
+
 import pytest
 
 from infctl import __version__
@@ -22,13 +24,14 @@ def test_versions_are_compared_by_number(version, expected):
     assert is_too_old(version) is expected
 
 
-async def test_an_old_host_that_returns_causes_only_a_warning():
+@pytest.mark.parametrize("running", [__version__, f"{__version__}rc1", f"{__version__.rpartition('.')[0]}.99"])
+async def test_an_old_host_that_returns_causes_only_a_warning(running):
     store = MemoryStore()
     lease = (await store.grant(3600)).id
-    versions = {f"n{number}": __version__ for number in range(150)} | {"spare": "0.4.0"}
+    versions = {f"n{number}": running for number in range(150)} | {"spare": "0.4.0"}
     for node, version in versions.items():
         record = NodeLease(node=node, boot_id="b", incarnation="i", version=version)
         await store.put(Keys().node_lease(node), encode(record), lease=lease)
     warnings = []
-    await refuse_old_programs(store, Keys(), warnings.append)
+    await asyncio.wait_for(refuse_old_programs(store, Keys(), warnings.append), 10)
     assert warnings == [f"infctl {__version__} cannot run beside node/spare (0.4.0); upgrade them to 0.5.0"]
