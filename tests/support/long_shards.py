@@ -13,6 +13,7 @@ BIN = Path(sys.executable).parent
 # Globs under tests/, each perhaps with a test's name. A test belongs to the first shard that matches it.
 SHARDS = {
     "verdicts": ("simulation/test_verdicts.py",),
+    "seeds": ("simulation/test_random_faults.py",),
     "simulation": ("simulation",),
     "soak": ("soak",),
     "compat": ("compat",),
