@@ -92,6 +92,9 @@ async def test_rename_relaunch_and_undo(operator: Operator) -> None:
         await await_canary(operator)
     await await_names(operator, "v1", "v2", "prod", "old", "new")
 
+    for _ in range(10):  # the alias stands for both names, but only one of them is this group's
+        assert (await watch(operator.cluster.url, body(tokens=4, model="prod"), group=old_replica.group)).ids == old_ids
+
     assert (await crash(operator, old_replica)).model == "v1"
     for name in ("v1", "old", "v2", "new"):
         answer = await ask(operator, name)

@@ -91,10 +91,16 @@ class ModelNames:
         return self._choose(request, models) if self._are_one_model(models) else ""
 
     def _choose(self, request: web.Request, models: Sequence[str]) -> str:
-        """Choose between the names of a model that is being renamed, in proportion to their ready groups."""
+        """Choose between the names of a model that is being renamed, in proportion to their ready groups.
+
+        A request that names its group gets that group's name for the model.
+        """
         if len(models) == 1:
             return models[0]
         allowed = list(filter(rate_limiter_of(request).limits.allows, models)) or models
+        pinned = self.table.of_group(request.headers.get("x-infctl-group", ""))
+        if pinned and pinned.model in allowed:
+            return pinned.model
         usable = answering(endpoint for endpoint in self.table.endpoints() if endpoint.model in allowed)
         ready = [endpoint for endpoint in usable if endpoint.state is EndpointState.READY and not endpoint.standby]
         return random.choice(ready or usable).model if usable else allowed[0]
