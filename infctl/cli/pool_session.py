@@ -22,8 +22,9 @@ from infctl.domain.errors import InfctlError, StoreError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import PoolSpec
-from infctl.view.documents.build import as_list, documents
+from infctl.view.documents.build import documents
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_list
 from infctl.view.state import downtime
 from infctl.view.state.pool_problems import controller_problems
 from infctl.view.state.rollout import pool_named
@@ -114,4 +115,4 @@ async def _print_pool(session: PoolSession, output: str) -> None:
         items = [
             document for document in documents(snapshot, Kind.POOL) if document["metadata"]["name"] == session.name
         ]
-        (print_json if output == "json" else print_yaml)(as_list(Kind.POOL, items, snapshot.revision))
+        (print_json if output == "json" else print_yaml)(as_list(Kind.POOL.title, items, snapshot.revision))

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import Annotated, Any
 
-import msgspec
 import typer
 
 from infctl.cli import io
@@ -94,10 +93,4 @@ def document(results: list[ApplyResult]) -> dict[str, Any]:
         )
         for applied in results
     ]
-    plain: list[dict[str, Any]] = msgspec.to_builtins(items)
-    return {
-        "apiVersion": resources.API_VERSION,
-        "kind": "DiffList",
-        "metadata": {"revision": None},
-        "items": [{"apiVersion": item.pop("apiVersion"), **item} for item in plain],
-    }
+    return resources.as_list("Diff", [resources.as_document(item) for item in items])

@@ -32,7 +32,6 @@ from infctl.domain.drill.model import untimed as without_times
 from infctl.domain.drill.outcome import Outcome
 from infctl.domain.drill.plan import PlanRefusal, aim, draw_faults
 from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError, UsageError
-from infctl.view.documents.build import as_document, as_list
 from infctl.view.drill.html import page
 from infctl.view.drill.junit import junit
 from infctl.view.drill.listing import as_documents
@@ -40,6 +39,7 @@ from infctl.view.drill.report import DrillReportView
 from infctl.view.drill.report import report as build_report
 from infctl.view.drill.trend import trends
 from infctl.view.humanize import age
+from infctl.view.models.resources import as_document, as_list
 from infctl.view.state import downtime
 
 HELP = """Inject a fault and verify the recovery guarantees.
@@ -291,9 +291,7 @@ def report(
     all_reports = load_all()
     reports = [find_report(all_reports, name)] if name else last_of_each(all_reports)
     if output == "json":
-        print_json(
-            as_list(None, [as_document(drill_report) for drill_report in reports], None) | {"kind": "DrillReportList"}
-        )
+        print_json(as_list("DrillReport", [as_document(drill_report) for drill_report in reports]))
     elif not reports:
         io.err("no drill has run on this machine yet: infctl drill run kill-rank")
     elif output == "junit":

@@ -21,10 +21,11 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
 from infctl.store.fault_impact import KIND
 from infctl.store.stamp import now_ms, text_of
-from infctl.view.documents.build import Doc, as_document, as_list
+from infctl.view.documents.build import Doc
 from infctl.view.explain.fault import related
 from infctl.view.gpu.timeline import led_to
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_document, as_list
 from infctl.view.reports.audit import HEADS, list_actions, row
 
 HELP = """Show recent events, oldest first. Events are kept for a few minutes.
@@ -113,7 +114,7 @@ async def _show_audit_log(
     if output is Output.JSONL:
         print_lines(documents)
     elif output in (Output.JSON, Output.YAML):
-        listing = as_list(None, documents, snapshot.revision) | {"kind": "AuditList"}
+        listing = as_list("Audit", documents, snapshot.revision)
         (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.NAME:
         for action in actions:

@@ -16,8 +16,8 @@ from infctl.client.connect import open_cluster
 from infctl.client.query.explain import check, explain_faults
 from infctl.client.query.explain import explain as explain_objects
 from infctl.domain.errors import UsageError
-from infctl.view.documents.build import as_document, as_list
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_document, as_list
 
 HELP = """Explain why an endpoint gets no requests, why a node starts no launches, why a stream did or did not migrate,
 or what a fault caused.
@@ -67,7 +67,7 @@ async def _explain(
         )
     if output != "text":
         documents = [as_document(explanation.document()) for explanation in explanations]
-        listing = as_list(None, documents, revision) | {"kind": "ExplanationList"}
+        listing = as_list("Explanation", documents, revision)
         (print_json if output == "json" else print_yaml)(listing)
         return
     for index, explanation in enumerate(explanations):

@@ -19,9 +19,10 @@ from infctl.client.connect import open_cluster
 from infctl.client.query.positions import update_positions
 from infctl.client.state.read import combine_not_found, pick, read_snapshot, unreadable_warning
 from infctl.domain.errors import UsageError
-from infctl.view.documents.build import Doc, as_list, documents
+from infctl.view.documents.build import Doc, documents
 from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_list
 from infctl.view.state.labels import carries, labels_of
 
 HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events, verdicts, models.
@@ -103,7 +104,7 @@ async def show_kinds(
         raise missing
     if output is Output.JSON or output is Output.YAML:
         items = [document for of_kind in by_kind.values() for document in of_kind]
-        document = as_list(next(iter(kinds)) if len(kinds) == 1 else None, items, snapshot.revision)
+        document = as_list(next(iter(kinds)).title if len(kinds) == 1 else "", items, snapshot.revision)
         (print_json if output is Output.JSON else print_yaml)(document)
     elif output is Output.JSONL:
         print_lines([document for of_kind in by_kind.values() for document in of_kind])

@@ -22,11 +22,11 @@ from infctl.client.state.read import EVERYTHING, list_warnings, read_available
 from infctl.domain.errors import InfctlError, UsageError
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.gpu import describe_gpu
-from infctl.view.documents.build import as_list
 from infctl.view.gpu.sample import add_sample
 from infctl.view.gpu.timeline import timeline
 from infctl.view.humanize import clock, reason_and_message
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_list
 from infctl.view.state.gpus import Gpu, find_gpu
 from infctl.view.state.snapshot import Snapshot
 
@@ -135,7 +135,7 @@ async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, clus
     snapshot, gpu = await _read_gpu(gpu_name, ("nodes", "events"), cluster_flags)
     gpu_events = timeline(snapshot, gpu, fault)
     if output != "table":
-        (print_json if output == "json" else print_yaml)(as_list(Kind.EVENT, gpu_events, snapshot.revision))
+        (print_json if output == "json" else print_yaml)(as_list(Kind.EVENT.title, gpu_events, snapshot.revision))
         return
     now = datetime.now().astimezone()
     rows = []

@@ -20,13 +20,13 @@ from infctl.view.doctor.host_report import (
     PROBE_HEADS,
     HostCheckView,
     HostReportView,
-    document,
     hints,
     host_report,
     probe_rows,
     rows,
     summary,
 )
+from infctl.view.models.resources import as_document
 from infctl.view.wrap import hang
 
 HELP = "Diagnose this host. Needs no cluster."
@@ -104,7 +104,7 @@ def doctor(
     if output == "table":
         _show(view)
     else:
-        (print_json if output == "json" else print_yaml)(document(view))
+        (print_json if output == "json" else print_yaml)(as_document(view))
     if report:
         _save(view, report)
     if view.answer == "bad":
@@ -113,7 +113,7 @@ def doctor(
 
 def _save(view: HostReportView, file: str) -> None:
     try:
-        Path(file).write_text(json.dumps(document(view), indent=1) + "\n")
+        Path(file).write_text(json.dumps(as_document(view), indent=1) + "\n")
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror}") from None
     io.err(f"saved {file}; it has the host's name, the GPUs' UUIDs and the driver's log lines")

@@ -16,9 +16,9 @@ from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import NotFound, UsageError
-from infctl.view.documents.build import as_list
 from infctl.view.explain.wait_condition import exists
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_list
 from infctl.view.reports.capacity import COLUMNS, Loss, each_loss, worst_first
 from infctl.view.reports.capacity import plan as plan_losses
 from infctl.view.state.labels import labels_of, nodes_with
@@ -122,7 +122,7 @@ def _show(documents: list[dict[str, Any]], revision: int, output: Output, *, wat
     if output is Output.JSONL or (watch and output is Output.JSON):
         print_lines(documents)
     elif output in (Output.JSON, Output.YAML):
-        listing = as_list(None, documents, revision) | {"kind": "LossList"}
+        listing = as_list("Loss", documents, revision)
         (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.NAME:
         for document in documents:

@@ -34,7 +34,7 @@ from infctl.client.ops import pool_changes
 from infctl.client.ops.diff import changes
 from infctl.client.ops.pool_changes import pause, promote, resume
 from infctl.client.query.revisions import revisions
-from infctl.view.documents.build import as_list
+from infctl.view.models.resources import as_list
 from infctl.view.reports.revisions import HEADS, row
 from infctl.view.state.rollout import templated
 
@@ -151,9 +151,7 @@ def history(
         async with open_pool(target, "text", cluster_flags) as pool:
             pool_revisions = revisions(pool.snapshot, pool.name)
             if output != "table":
-                listing = as_list(None, msgspec.to_builtins(pool_revisions), pool.snapshot.revision) | {
-                    "kind": "RevisionList"
-                }
+                listing = as_list("Revision", msgspec.to_builtins(pool_revisions), pool.snapshot.revision)
                 (print_json if output == "json" else print_yaml)(listing)
             elif pool_revisions:
                 now = datetime.now().astimezone()

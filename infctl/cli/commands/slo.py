@@ -13,8 +13,8 @@ from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.query.slo import SloMeasurement, read_slo
-from infctl.view.documents.build import as_list
 from infctl.view.explain.bystanders import BYSTANDER_HEADS, BYSTANDER_TITLE, bystander_rows
+from infctl.view.models.resources import as_list
 from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, list_bystanders, objectives, spenders
 
 HELP = """Show the recovery SLOs, how much of each error budget is spent, and which faults spent it.
@@ -53,7 +53,7 @@ def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None
     if output is Output.JSONL:
         print_lines(documents)
     elif output in (Output.JSON, Output.YAML):
-        listing = as_list(None, documents, measurement.revision) | {"kind": "ObjectiveList"}
+        listing = as_list("Objective", documents, measurement.revision)
         (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.NAME:
         for document in documents:

@@ -33,14 +33,13 @@ from infctl.client.query.streams import fetch_details, follow
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import UsageError
 from infctl.view.describe.context import PageContext
-from infctl.view.documents.build import Doc, as_document, as_list, stream_view
+from infctl.view.documents.build import Doc, stream_view
 from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
-from infctl.view.models.resources import API_VERSION
+from infctl.view.models.resources import as_document, as_list
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.filter import StreamFilter
-lazy from infctl.view.streams.report import as_document as details_document
-lazy from infctl.view.streams.report import page_of
+lazy from infctl.view.streams.report import page_of, report
 
 HELP = """List, inspect, follow and replay streams.
 
@@ -162,7 +161,7 @@ async def _ls(
         records.sort(key=lambda r: {"group": r.group, "state": r.state, "client": r.principal}[sort_by])
     documents = [as_document(stream_view(r.stream, r)) for r in records]
     if output in (Output.JSON, Output.YAML):
-        (print_json if output is Output.JSON else print_yaml)(as_list(Kind.STREAM, documents, snapshot.revision))
+        (print_json if output is Output.JSON else print_yaml)(as_list(Kind.STREAM.title, documents, snapshot.revision))
     elif output is Output.JSONL:
         print_lines(documents)
     elif output is Output.NAME:
@@ -188,13 +187,8 @@ async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFl
         if details.error is not None:
             io.err(io.printable(f"note: showing data from etcd only: {details.error.message}"))
     if output != "text":
-        items = [details_document(details.record, details.info) for details in choices]
-        listing = {
-            "apiVersion": API_VERSION,
-            "kind": "StreamReportList",
-            "metadata": {"revision": None},
-            "items": items,
-        }
+        items = [as_document(report(details.record, details.info)) for details in choices]
+        listing = as_list("StreamReport", items)
         (print_json if output == "json" else print_yaml)(listing)
         return
     for index, details in enumerate(choices):

@@ -16,8 +16,8 @@ from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.query.top import TopSample, sample_loads
 from infctl.domain.errors import UsageError
-from infctl.view.documents.build import as_list
 from infctl.view.kinds import WORDS, nearest
+from infctl.view.models.resources import as_list
 from infctl.view.top.columns import COLUMNS
 from infctl.view.top.loads import TopKind
 
@@ -93,7 +93,7 @@ def _show(sample: TopSample, kind: TopKind, output: Output, *, watch: bool, head
         print_lines(sample.items)
         return
     if output in (Output.JSON, Output.YAML):
-        listing = as_list(None, sample.items, sample.revision) | {"kind": f"{kind.value[:-1].capitalize()}LoadList"}
+        listing = as_list(f"{kind.value[:-1].capitalize()}Load", sample.items, sample.revision)
         (print_json if output is Output.JSON else print_yaml)(listing)
         return
     if output is Output.NAME:

@@ -27,8 +27,9 @@ from infctl.client.state.read import EVERYTHING, list_missing, read_available
 from infctl.domain.errors import InfctlError, StoreError
 from infctl.store.records.cluster import NodeLease
 from infctl.view.doctor.cluster_report import document
-from infctl.view.documents.build import as_list, documents
+from infctl.view.documents.build import documents
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_list
 from infctl.view.redact import redacted
 from infctl.view.state.snapshot import Snapshot
 
@@ -52,7 +53,8 @@ async def collect(cluster_target: ClusterTarget) -> dict[str, Any]:
             missing.append(f"all etcd data: {error.message}")
         else:
             files |= {
-                f"{kind.plural}.json": as_list(kind, documents(snapshot, kind), snapshot.revision) for kind in Kind
+                f"{kind.plural}.json": as_list(kind.title, documents(snapshot, kind), snapshot.revision)
+                for kind in Kind
             }
             files["intents.json"] = _intents(snapshot)
             files["controller.json"] = msgspec.to_builtins(

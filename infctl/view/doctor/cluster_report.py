@@ -4,9 +4,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-import msgspec
-
 from infctl.view.models.base import View
+from infctl.view.models.resources import as_document
 
 # duplicated from view.models.resources, which is slow to import
 type ApiVersion = Literal["infctl/v1"]
@@ -58,8 +57,7 @@ def document(cluster: str, checks: Sequence[Check]) -> dict[str, Any]:
             ClusterCheckView(check=c.check, answer=c.answer, message=c.message, hint=c.hint or None) for c in checks
         ],
     )
-    fields: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": fields.pop("apiVersion"), **fields}
+    return as_document(view)
 
 
 def ordered(checks: Iterable[Check]) -> list[Check]:

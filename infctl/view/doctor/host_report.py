@@ -4,8 +4,6 @@ import json
 from collections.abc import Sequence
 from typing import Any, Literal
 
-import msgspec
-
 from infctl.view.models.base import View
 
 # duplicated from view.models.resources, which is slow to import
@@ -57,11 +55,6 @@ def host_report(
         checks=list(checks),
         raw=raw,
     )
-
-
-def document(view: HostReportView) -> dict[str, Any]:
-    fields: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def rows(view: HostReportView) -> list[tuple[str, ...]]:

@@ -3,8 +3,6 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-import msgspec
-
 from infctl.store.gateway_workers import merge_workers
 from infctl.store.model_use import find_users
 from infctl.store.records.cluster import Condition, StandbyStatus, StreamRecord
@@ -12,7 +10,6 @@ from infctl.store.records.controller import PoolStatus, RoleStatus
 from infctl.store.records.preparation import PreparationRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
-from infctl.view.models.base import View
 from infctl.view.models.gpu import GpuStatusView
 from infctl.view.models.resources import ConditionView, FaultView, HostPartView, StandbyView
 from infctl.view.models.specs import group_spec, pool_spec
@@ -32,18 +29,7 @@ Doc = dict[str, Any]
 
 def documents(snapshot: Snapshot, kind: Kind) -> list[Doc]:
     """Return all objects of a kind, sorted by name (events by time)."""
-    return [as_document(view) for view in _BUILDERS[kind](snapshot)]
-
-
-def as_document(view: View) -> Doc:
-    fields: Doc = msgspec.to_builtins(view)
-    return {"apiVersion": fields.pop("apiVersion"), **fields}
-
-
-def as_list(kind: Kind | None, items: list[Doc], revision: int | None) -> Doc:
-    """Wrap items in a list document, even a single one, so scripts see one shape. `kind` None means mixed kinds."""
-    title = kind.title if kind else ""
-    return {"apiVersion": m.API_VERSION, "kind": f"{title}List", "metadata": {"revision": revision}, "items": items}
+    return [m.as_document(view) for view in _BUILDERS[kind](snapshot)]
 
 
 def _meta(name: str, created: str | None = None) -> m.Metadata:

@@ -4,10 +4,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from infctl.domain.drill.model import Drill
-from infctl.view.documents.build import as_document, as_list
 from infctl.view.drill.report import DrillReportView
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document, as_list
 
 
 class DrillKindSpecView(View, frozen=True, kw_only=True):
@@ -41,7 +40,7 @@ def as_documents(drills: Iterable[Drill], reports: Iterable[DrillReportView]) ->
     for report in reports:
         runs.setdefault(report.spec.drill, []).append(report)
     items = [as_document(_drill_view(drill, runs.get(drill.name, []))) for drill in drills]
-    return as_list(None, items, None) | {"kind": "DrillList"}
+    return as_list("Drill", items)
 
 
 def _drill_view(drill: Drill, runs: list[DrillReportView]) -> DrillKindView:

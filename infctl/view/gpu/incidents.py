@@ -8,7 +8,7 @@ import msgspec
 
 from infctl.view.describe.page import Page
 from infctl.view.humanize import age, size
-from infctl.view.models.resources import API_VERSION
+from infctl.view.models.resources import API_VERSION, as_list
 from infctl.view.state.gpus import class_weight, short_name
 from infctl.view.tones import Tone
 
@@ -46,12 +46,7 @@ class IncidentInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 def as_documents(incidents: Sequence[IncidentInfo]) -> dict[str, Any]:
     """Return the list document. It has no revision, because incidents are not stored in etcd."""
-    return {
-        "apiVersion": API_VERSION,
-        "kind": "IncidentList",
-        "metadata": {"revision": None},
-        "items": [_build_document(info) for info in incidents],
-    }
+    return as_list("Incident", [_build_document(info) for info in incidents])
 
 
 def _build_document(info: IncidentInfo) -> dict[str, Any]:

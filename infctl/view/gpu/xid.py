@@ -8,6 +8,7 @@ from infctl.domain.gpu.kernel.line import KernelLine
 from infctl.domain.gpu.xid.decode import Catalogue
 from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl.view.models.base import View
+from infctl.view.models.resources import as_document
 
 # duplicated from view.models.resources, which is slow to import
 type ApiVersion = Literal["infctl/v1"]
@@ -85,7 +86,7 @@ class KernelLineView(View, frozen=True, kw_only=True, tag_field="kind", tag="Ker
 
 def xid_document(catalogue: Catalogue, meaning: XidMeaning) -> dict[str, Any]:
     events = [row for row in catalogue.nvlink5 if row.number == meaning.number and not meaning.switch]
-    return _as_document(
+    return as_document(
         XidView(
             api_version=API_VERSION,
             number=meaning.number,
@@ -116,7 +117,7 @@ def xid_document(catalogue: Catalogue, meaning: XidMeaning) -> dict[str, Any]:
 
 
 def line_document(number: int, time: str, line: KernelLine, meaning: XidMeaning) -> dict[str, Any]:
-    return _as_document(
+    return as_document(
         KernelLineView(
             api_version=API_VERSION,
             line=number,
@@ -149,8 +150,3 @@ def line_document(number: int, time: str, line: KernelLine, meaning: XidMeaning)
             text=line.text,
         )
     )
-
-
-def _as_document(view: msgspec.Struct) -> dict[str, Any]:
-    fields: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": fields.pop("apiVersion"), **fields}

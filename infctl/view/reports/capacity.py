@@ -15,10 +15,10 @@ from infctl.domain.routing.moves.capacity import FailoverEstimate, LostStream, S
 from infctl.store.records.cluster import StreamRecord
 from infctl.store.records.gateways import LaunchLoad
 from infctl.view.describe.context import TERMINAL
-from infctl.view.documents.build import Doc, as_document
+from infctl.view.documents.build import Doc
 from infctl.view.documents.columns import Column
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document
 from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.kv_use import list_readers
 from infctl.view.state.labels import nodes_with

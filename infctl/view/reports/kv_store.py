@@ -3,13 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-
 from infctl.view.describe.context import count
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration, size
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import ApiVersion, Metadata, as_document, as_list
 from infctl.view.models.specs import KvStoreSpecView
 from infctl.view.tones import Tone
 
@@ -57,8 +55,7 @@ class KvStoreReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 def as_documents(reports: Sequence[KvStoreReportView]) -> dict[str, Any]:
-    items = [{"apiVersion": API_VERSION, **msgspec.to_builtins(report)} for report in reports]
-    return {"apiVersion": API_VERSION, "kind": "KvStoreList", "metadata": {"revision": None}, "items": items}
+    return as_list("KvStore", [as_document(report) for report in reports])
 
 
 def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Page:

@@ -8,12 +8,12 @@ import msgspec
 from infctl.domain.ids import is_launch_id
 from infctl.domain.operations.slo import UNITS, Indicator, ObjectiveResult
 from infctl.store.stamp import text_of
-from infctl.view.documents.build import Doc, as_document
+from infctl.view.documents.build import Doc
 from infctl.view.documents.columns import Column
 from infctl.view.explain.bystanders import BystandersView, bystander_views
 from infctl.view.humanize import age, duration
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document
 
 MAX_FAULTS = 10  # faults in a table
 

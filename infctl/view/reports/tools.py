@@ -4,13 +4,11 @@ import json
 from collections.abc import Iterable
 from typing import Any
 
-import msgspec
-
 from infctl.domain.tools.execution import State
 from infctl.store.records.tools import ToolData, ToolEntry
 from infctl.view.describe.page import Page
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document, as_list
 from infctl.view.tones import Tone
 
 _MEANING = {
@@ -53,13 +51,8 @@ class ToolExecutionView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 def as_documents(entries: Iterable[ToolEntry], revision: int | None, data: ToolData | None = None) -> dict[str, Any]:
-    items = [msgspec.to_builtins(_execution_view(entry, data or ToolData())) for entry in entries]
-    return {
-        "apiVersion": API_VERSION,
-        "kind": "ToolExecutionList",
-        "metadata": {"revision": revision},
-        "items": [{"apiVersion": item.pop("apiVersion"), **item} for item in items],
-    }
+    items = [as_document(_execution_view(entry, data or ToolData())) for entry in entries]
+    return as_list("ToolExecution", items, revision)
 
 
 def _execution_view(entry: ToolEntry, data: ToolData) -> ToolExecutionView:

@@ -3,11 +3,9 @@
 from collections.abc import Iterable
 from typing import Any
 
-import msgspec
-
 from infctl.domain.operations.bulk import Outcome
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document, as_list
 
 
 class StreamOutcomeStatusView(View, frozen=True, kw_only=True):
@@ -27,13 +25,7 @@ class StreamOutcomeView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 def as_documents(outcomes: Iterable[Outcome]) -> dict[str, Any]:
-    items = [msgspec.to_builtins(_outcome_view(outcome)) for outcome in outcomes]
-    return {
-        "apiVersion": API_VERSION,
-        "kind": "StreamOutcomeList",
-        "metadata": {"revision": None},
-        "items": [{"apiVersion": item.pop("apiVersion"), **item} for item in items],
-    }
+    return as_list("StreamOutcome", [as_document(_outcome_view(outcome)) for outcome in outcomes])
 
 
 def _outcome_view(outcome: Outcome) -> StreamOutcomeView:

@@ -4,9 +4,6 @@ Values that could not be queried are null, never estimated.
 """
 
 from datetime import datetime
-from typing import Any
-
-import msgspec
 
 from infctl.store.records.cluster import StreamRecord
 from infctl.view.describe.context import TERMINAL, PageContext
@@ -92,11 +89,6 @@ class StreamReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="S
     metadata: Metadata
     spec: None
     status: StreamReportStatusView
-
-
-def as_document(record: StreamRecord, info: StreamInfo | None) -> dict[str, Any]:
-    fields: dict[str, Any] = msgspec.to_builtins(report(record, info))
-    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def report(record: StreamRecord, info: StreamInfo | None) -> StreamReportView:

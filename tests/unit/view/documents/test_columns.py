@@ -13,10 +13,11 @@ from infctl.cli.output.table import print_table
 from infctl.client.state.read import combine_not_found, pick
 from infctl.domain.errors import NotFound
 from infctl.store.records.cluster import GroupSpec, GroupStatus
-from infctl.view.documents.build import Doc, as_list, documents
+from infctl.view.documents.build import Doc, documents
 from infctl.view.documents.columns import COLUMNS, Column, rows
 from infctl.view.humanize import age, clock, duration, reason_and_message, short, size
 from infctl.view.kinds import WORDS, Kind
+from infctl.view.models.resources import as_list
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.wrap import wrap_beside
 
@@ -109,7 +110,7 @@ def test_every_kind_has_columns_words_and_a_list() -> None:
     for kind in Kind:
         assert COLUMNS[kind]
         assert WORDS[kind.plural] is kind
-        assert as_list(kind, documents(Snapshot(), kind), 7) == {
+        assert as_list(kind.title, documents(Snapshot(), kind), 7) == {
             "apiVersion": "infctl/v1",
             "kind": f"{kind.value.capitalize()}List",
             "metadata": {"revision": 7},

@@ -10,11 +10,12 @@ from infctl.view.dashboard.row import StreamRow
 from infctl.view.dashboard.summary import summary_lines
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.stream import describe
-from infctl.view.documents.build import as_document, stream_view
+from infctl.view.documents.build import stream_view
 from infctl.view.documents.columns import rows
 from infctl.view.explain.pages import endpoint
 from infctl.view.explain.stream import stream as explain_stream
 from infctl.view.kinds import Kind
+from infctl.view.models.resources import as_document
 from infctl.view.streams.gateway_models import StreamInfo
 from infctl.view.streams.report import page_of, report
 from tests.unit.view.snapshots import NOW, K, put, serving_snapshot, stream
