@@ -252,9 +252,8 @@ class EmbeddedEtcd:
 
     async def _wait_ready(self, running: RunningEtcd, deadline: float) -> None:
         loop = asyncio.get_running_loop()
-        store = EtcdStore([running.endpoint])
         problem = "no answer"
-        try:
+        async with EtcdStore([running.endpoint]) as store:
             while loop.time() < deadline:
                 if not running.alive:
                     raise StartFailed(f"etcd exited during start-up: {self._log_tail()}", reason="EtcdStartFailed")
@@ -265,8 +264,6 @@ class EmbeddedEtcd:
                     except StoreError as error:
                         problem = error.message
                 await asyncio.sleep(_POLL_S)
-        finally:
-            await store.close()
         raise StartFailed(f"etcd is not ready ({problem}): {self._log_tail()}", reason="EtcdStartFailed")
 
     def _find_process(self) -> RunningEtcd | None:

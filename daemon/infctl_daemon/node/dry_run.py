@@ -77,11 +77,8 @@ def main(args: argparse.Namespace) -> int:
 
 async def _read_cluster(settings: NodeSettings) -> Observation:
     await check_releases(settings.etcd, settings.cluster, print_out)
-    store = EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls)
-    try:
+    async with EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls) as store:
         observed = await observe(store, Keys(settings.cluster), settings.node)
-    finally:
-        await store.close()
     read_state_files(observed, StateFile(settings.state_dir))
     observed.parts.read_local_state(StateFile(settings.state_dir / "parts"))
     observed.supervised = _is_locked(settings.state_dir / "lock")

@@ -78,8 +78,5 @@ def _split(text: str | None) -> list[str]:
 
 async def check_releases(etcd: EtcdTarget, cluster: str, warn: Callable[[str], None]) -> None:
     """Raise ConfigError if the cluster's running programs are too old for this one to start beside them."""
-    store = EtcdStore(etcd.endpoints, tls=etcd.tls)
-    try:
+    async with EtcdStore(etcd.endpoints, tls=etcd.tls) as store:
         await refuse_old_programs(store, Keys(cluster), warn)
-    finally:
-        await store.close()

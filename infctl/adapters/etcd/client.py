@@ -13,7 +13,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import IO, Any
+from typing import IO, Any, Self
 
 import grpc.aio
 
@@ -68,7 +68,7 @@ _log = logging.getLogger(__name__)
 
 
 class EtcdStore:
-    """Connects on the first call. Use it in one event loop, and `close()` it."""
+    """Connects on the first call. Use it in one event loop, and `close()` it or use `async with`."""
 
     def __init__(
         self, endpoints: Sequence[str], *, tls: TlsFiles | None = None, login: PasswordLogin | None = None
@@ -283,6 +283,12 @@ class EtcdStore:
             if (await self.call("Range", request, timeout, read=True)).count:
                 return False
         return True
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     async def close(self) -> None:
         """Close every watch and connection. Calls still running raise StoreUnavailable."""

@@ -89,11 +89,8 @@ class Demo:
         cluster = LocalCluster(Layout(root), self._on_progress if is_slow else lambda _: None)
         try:
             addresses = await cluster.start(self.options.engine, streams=self.options.streams, model=self.options.model)
-            store = EtcdStore([addresses.endpoint])
-            try:
+            async with EtcdStore([addresses.endpoint]) as store:
                 return await self._run_scenario(cluster, addresses, store)
-            finally:
-                await store.close()
         finally:
             await asyncio.shield(self._clean(cluster, root))
 

@@ -69,11 +69,8 @@ async def examine_cluster(cluster_target: ClusterTarget) -> ClusterDiagnosis:
         checks = [*store_side.check_members(probes, 0), *await _check_certificates(cluster_target, files, Snapshot())]
         return ClusterDiagnosis(checks, bool(statuses))
     endpoints = [probe.endpoint for probe in probes if probe.status is not None]
-    store = ClusterStore(endpoints, Keys(cluster_target.cluster), tls=files, login=cluster_target.login)
-    try:
+    async with ClusterStore(endpoints, Keys(cluster_target.cluster), tls=files, login=cluster_target.login) as store:
         return ClusterDiagnosis(await _examine(cluster_target, files, probes, store))
-    finally:
-        await store.close()
 
 
 async def _examine(

@@ -60,11 +60,8 @@ def is_dev(cluster_target: ClusterTarget) -> bool:
 async def open_dev_target(cluster_target: ClusterTarget) -> AsyncIterator[DrillTarget]:
     """Target the dev cluster."""
     cluster = dev_cluster()
-    store = EtcdStore(cluster_target.endpoints)
-    try:
+    async with EtcdStore(cluster_target.endpoints) as store:
         yield DrillTarget(store, cluster.keys, "the dev cluster", cluster_target, cluster)
-    finally:
-        await store.close()
 
 
 @asynccontextmanager
@@ -137,12 +134,9 @@ async def open_fresh_target(
     )
     try:
         addresses = await cluster.start(engine)
-        store = ClusterStore(addresses.endpoints, cluster.keys)
-        try:
+        async with ClusterStore(addresses.endpoints, cluster.keys) as store:
             connection = ClusterTarget(addresses.endpoints, cluster.keys.cluster, "--fresh")
             yield DrillTarget(store, cluster.keys, f"a fresh cluster ({engine})", connection, cluster)
-        finally:
-            await store.close()
     finally:
         await asyncio.shield(_clean(cluster, root))
 

@@ -134,17 +134,11 @@ async def is_open(address: str, port: int) -> bool:
 
 async def check_releases(state: HostState, warn: Callable[[str], None]) -> None:
     """Raise ConfigError if the cluster's running programs are too old for this release."""
-    store = EtcdStore(state.cluster.endpoints, tls=tls_files("daemon"))
-    try:
+    async with EtcdStore(state.cluster.endpoints, tls=tls_files("daemon")) as store:
         await refuse_old_programs(store, Keys(state.cluster.name), warn)
-    finally:
-        await store.close()
 
 
 async def check_registered(state: HostState) -> None:
-    store = EtcdStore(state.cluster.endpoints, tls=tls_files("daemon"))
-    try:
+    async with EtcdStore(state.cluster.endpoints, tls=tls_files("daemon")) as store:
         if await store.get(Keys(state.cluster.name).node_lease(state.name)) is None:
             raise StoreUnavailable("its daemon has no lease")
-    finally:
-        await store.close()

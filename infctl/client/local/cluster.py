@@ -156,16 +156,13 @@ class LocalCluster:
         if self.kv_store:
             self.layout.kv_store.mkdir(exist_ok=True)
             spec_documents[0]["spec"]["kvStore"] = {"path": str(self.layout.kv_store)}
-        store = EtcdStore(endpoints)
-        try:
+        async with EtcdStore(endpoints) as store:
             if self.replicated:
                 return await self._launch_replicas(store, endpoints, engine_profile)
             if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
                 spec_documents.insert(0, drill_policy())
             groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, engine_profile.start_deadline)
             return await self.launch(store, endpoints, specs_of(spec_documents), groups)
-        finally:
-            await store.close()
 
     async def _launch_replicas(
         self, store: EtcdStore, endpoints: tuple[str, ...], engine_profile: Profile

@@ -30,16 +30,13 @@ async def init_access(
     cluster_target: ClusterTarget, users: Mapping[str, Role], *, dry_run: bool = False
 ) -> AsyncIterator[str]:
     """Make the missing changes, yielding a message after each. Raises StoreError."""
-    store = EtcdStore(
+    async with EtcdStore(
         cluster_target.endpoints, tls=check_files(cluster_target.tls, cluster_target.origin), login=cluster_target.login
-    )
-    try:
+    ) as store:
         async for message in grant_access(EtcdAuth(store), Keys(cluster_target.cluster), users, dry_run):
             yield message
         if not dry_run:
             await _record_if_dedicated(store, Keys(cluster_target.cluster))
-    finally:
-        await store.close()
 
 
 async def _record_if_dedicated(store: EtcdStore, keys: Keys) -> None:

@@ -82,8 +82,7 @@ async def serve(
             instance.add_context(endpoints, cluster.keys.cluster)
             if role.template.model_path == str(layout.sim_model):
                 await cluster.write_sim_model()
-            store = EtcdStore(endpoints)
-            try:
+            async with EtcdStore(endpoints) as store:
                 await _forget_last_run(store, cluster.keys, instance, pool.name)
                 for other in (await read_prefixes(store, cluster.keys, ("pools",))).pools:
                     on_progress(
@@ -112,8 +111,6 @@ async def serve(
                     terminated.clear()
                     on_progress("waiting for running requests; send SIGTERM again to stop now")
                     await _drain(cluster, store, terminated)
-            finally:
-                await store.close()
         finally:
             client_port.close()
             if not detached:
