@@ -29,7 +29,7 @@ from infctl.ports.store import (
     StoreStatus,
     Target,
     TxnResult,
-    WatchItem,
+    Watch,
 )
 
 FIRST_VALKEY_REVISION = 10**15  # Valkey's are microseconds since 1970, and etcd's count its writes
@@ -117,7 +117,7 @@ class MigratingStore:
         gets = tuple(merge(older.get(get, ()), kvs)[: get.limit or None] for get, kvs in newer)
         return replace(result, gets=gets, deleted=result.deleted + etcd_result.deleted)
 
-    def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]:
+    def watch(self, prefix: str, *, start_revision: int) -> Watch:
         return watch_by_polling(lambda: self.range(prefix))
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from infctl.ports.store import Compare, KeyValue, Lease, Op, RangeResult, StoreStatus, TxnResult, WatchItem
+from infctl.ports.store import Compare, KeyValue, Lease, Op, RangeResult, StoreStatus, TxnResult, Watch
 from infctl.ports.tls import TlsFiles
 
 URL_FORMS = (
@@ -43,7 +43,7 @@ class RequestStore(Protocol):
         self, compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op] = (), *, timeout: float = 5.0
     ) -> TxnResult: ...
 
-    def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]: ...
+    def watch(self, prefix: str, *, start_revision: int) -> Watch: ...
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease: ...
 

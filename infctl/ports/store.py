@@ -13,7 +13,7 @@ Every implementation guarantees (checked by the store contract tests):
 Keys are `str`, values `bytes`. Revisions increase strictly.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from enum import StrEnum
 from typing import Protocol
 
@@ -172,6 +172,12 @@ class Alive(Struct, frozen=True):
 WatchItem = Events | Relist | Interrupted | Alive
 
 
+class Watch(Protocol):
+    def __aiter__(self) -> AsyncIterator[WatchItem]: ...
+    def __anext__(self) -> Awaitable[WatchItem]: ...
+    def aclose(self) -> Awaitable[None]: ...
+
+
 SOME_LEADER = -1
 
 
@@ -239,7 +245,7 @@ class Store(Protocol):
         """Revoke a lease and delete its keys; succeeds if it is already gone."""
         ...
 
-    def watch(self, prefix: str, *, start_revision: int, quiet: bool = False) -> AsyncIterator[WatchItem]:
+    def watch(self, prefix: str, *, start_revision: int, quiet: bool = False) -> Watch:
         """Watch `prefix` from `start_revision`, inclusive. Close the watch with `aclose()`.
 
         A `quiet` watch sends no pings, and so may yield no `Alive`, while its member responds to other watches.

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from infctl.ports.store import Compare, Events, Get, KeyValue, Op, Put, Relist, Store, WatchItem
+from infctl.ports.store import Compare, Events, Get, KeyValue, Op, Put, Relist, Store, Watch, WatchItem
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.keys import Keys
 from infctl.store.lease_keeper import LeaseKeeper
@@ -93,14 +93,9 @@ async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
         await cancel_and_wait(*tasks)
 
 
-@contextlib.asynccontextmanager
-async def watching(store: Store, prefix: str, after: int) -> AsyncIterator[AsyncIterator[WatchItem]]:
+def watching(store: Store, prefix: str, after: int) -> contextlib.aclosing[Watch]:
     """Watch a prefix from after a revision, and close the watch afterwards."""
-    watch = store.watch(prefix, start_revision=after + 1)
-    try:
-        yield watch
-    finally:
-        await watch.aclose()  # type: ignore[attr-defined]
+    return contextlib.aclosing(store.watch(prefix, start_revision=after + 1))
 
 
 @contextlib.asynccontextmanager

@@ -33,7 +33,7 @@ from infctl.ports.store import (
     RangeResult,
     StoreStatus,
     TxnResult,
-    WatchItem,
+    Watch,
 )
 
 TTL_BITS = 22  # of a lease id: up to 48 days, in seconds
@@ -161,7 +161,7 @@ class ValkeyStore:
         branch = then if succeeded else orelse
         return _build_result(succeeded, [(op, next(results[partitions[op.key]])) for op in branch])
 
-    def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]:
+    def watch(self, prefix: str, *, start_revision: int) -> Watch:
         return watch_by_polling(lambda: self.range(prefix))
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:

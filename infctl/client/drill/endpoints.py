@@ -46,7 +46,7 @@ class EndpointWatcher:
 
     async def _follow(self, revision: int) -> None:
         items = self._store.watch(self._keys.endpoints, start_revision=revision)
-        async with aclosing(items):  # type: ignore[type-var]
+        async with aclosing(items):
             async for item in items:
                 if isinstance(item, Relist):
                     self.launches.clear()

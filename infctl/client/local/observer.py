@@ -44,7 +44,7 @@ class Observer:
         return True
 
     async def _follow(self, prefix: str, revision: int, handle: Callable[[WatchEvent], None]) -> None:
-        async with aclosing(self._store.watch(prefix, start_revision=revision)) as items:  # type: ignore[type-var]
+        async with aclosing(self._store.watch(prefix, start_revision=revision)) as items:
             async for item in items:
                 if isinstance(item, Events):
                     events = item.events

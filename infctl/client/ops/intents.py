@@ -7,6 +7,7 @@ the generation that the operator saw and a deadline for starting it.
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
@@ -108,7 +109,7 @@ async def follow(
     statuses: dict[str, IntentStatus] = {}
     liveness = StoreLiveness(on_progress)
     watch = store.watch(keys.intent_statuses(written.intent.intent), start_revision=written.revision)
-    try:
+    async with aclosing(watch):
         async for item in watch:
             liveness.take(item)
             values: list[bytes | None] = []
@@ -124,9 +125,6 @@ async def follow(
                 yield status
                 if is_over(written.intent, statuses):
                     return
-    finally:
-        if (close := getattr(watch, "aclose", None)) is not None:
-            await close()
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ batch writes no more intents but does not cancel those already written.
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -137,7 +137,7 @@ async def carry_out(
         if next_item is not None:
             next_item.cancel()
             await asyncio.gather(next_item, return_exceptions=True)
-        await _close(watch)
+        await watch.aclose()
 
 
 async def _may_be_preparing(store: Store, keys: Keys, pending: _OpenIntent) -> bool:
@@ -163,8 +163,3 @@ def _decode_statuses(keys: Keys, item: WatchItem) -> list[IntentStatus]:
             except BadRecord:
                 continue
     return statuses
-
-
-async def _close(watch: AsyncIterator[WatchItem]) -> None:
-    if (close := getattr(watch, "aclose", None)) is not None:
-        await close()

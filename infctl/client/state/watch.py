@@ -109,8 +109,7 @@ class LiveSnapshot:
             self._error = error
             self._updated.set()
         finally:
-            if (close := getattr(watch, "aclose", None)) is not None:
-                await close()
+            await watch.aclose()
 
     def _apply_item(self, keys: Keys, name: str, item: WatchItem) -> None:
         ended_outage = ""

@@ -21,7 +21,7 @@ async def wait_for_change(store: RequestStore, prefixes: Iterable[str], since: i
 
 
 async def _wait_for_revision(store: RequestStore, prefix: str, since: int) -> int:
-    async with aclosing(store.watch(prefix, start_revision=since + 1)) as updates:  # type: ignore[type-var]
+    async with aclosing(store.watch(prefix, start_revision=since + 1)) as updates:
         async for update in updates:
             if isinstance(update, Events | Relist):
                 return update.revision

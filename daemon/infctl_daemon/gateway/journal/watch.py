@@ -30,7 +30,7 @@ async def follow(store: Store, prefix: str, clear: Callable[[], None], apply: Ca
             delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
             replace(listing.kvs)
             watch = store.watch(prefix, start_revision=listing.revision + 1)
-            async with aclosing(watch) as updates:  # type: ignore[type-var]
+            async with aclosing(watch) as updates:
                 async for update in updates:
                     if isinstance(update, Relist):
                         replace(update.kvs)

@@ -125,7 +125,7 @@ class RemoteCanceller:
         """Wait for every executor's status. Raises ClientError and StoreError; the caller sets the timeout."""
         pending_keys = {self._keys.intent_status(intent.intent, executor) for executor in intent.executors}
         prefix = self._keys.intent_statuses(intent.intent)
-        async with aclosing(self._store.watch(prefix, start_revision=revision + 1)) as updates:  # type: ignore[type-var]
+        async with aclosing(self._store.watch(prefix, start_revision=revision + 1)) as updates:
             async for update in updates:
                 if not isinstance(update, Events | Relist):
                     continue

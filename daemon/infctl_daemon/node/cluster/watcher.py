@@ -6,6 +6,7 @@ effect (R5); the outage and the recovery are logged once each.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing
 
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, Interrupted, KeyValue, Relist, Store, WatchItem
@@ -82,7 +83,7 @@ class StoreWatcher:
 
     async def _follow(self, prefix: str, start: int) -> None:
         watch = self._store.watch(prefix, start_revision=start, quiet=prefix != self._prefixes[0])
-        try:
+        async with aclosing(watch):
             async for update in watch:
                 self._log_outage(prefix, update)
                 if isinstance(update, Relist):
@@ -94,8 +95,6 @@ class StoreWatcher:
                     await self._deliver(
                         prefix, [(event.key, event.value, event.mod_revision) for event in update.events], gap=False
                     )
-        finally:
-            await watch.aclose()  # type: ignore[attr-defined]
 
     def _log_outage(self, prefix: str, update: WatchItem) -> None:
         if isinstance(update, Interrupted):
