@@ -15,6 +15,8 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
+lazy import httpx
+
 from infctl.adapters.etcd_package import DownloadFailed, find_writable_cache, move_into_cache
 
 _log = logging.getLogger(__name__)
@@ -84,8 +86,6 @@ def _extract(archive: bytes, top_folder: str, target: Path) -> None:
 
 def _fetch(url: str, name: str, seconds: float) -> bytes:
     """Use a thread, because no socket timeout covers a name's lookup. Errors omit the URL: it may hold a password."""
-    import httpx  # slow to import
-
     results: queue.SimpleQueue[bytes | str] = queue.SimpleQueue()
     context = ssl.create_default_context()  # the system's store has the company's CA
 

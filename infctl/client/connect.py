@@ -10,19 +10,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import getpass
+lazy import socket
 
 from infctl.config.security.tls_files import check_files, from_environment
 from infctl.domain.errors import StoreUnavailable, UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
-
-if TYPE_CHECKING:  # shell completion imports this module
-    from infctl.config.context import Context
-    from infctl.ports.store import Store
-    from infctl.store.keys import Keys
+lazy from infctl.client.cluster_store import ClusterStore
+lazy from infctl.config.context import Context, load_contexts, logins_home, unknown_context
+lazy from infctl.ports.store import Store
+lazy from infctl.store.keys import Keys
 
 _LOGIN_UPDATE_SECONDS = 600.0  # less than replacing three control hosts takes, and rare enough to slow no script
+# An alias, because a dataclass evaluates its annotations, and shell completion must not load the store.
+type AfterUse = Callable[[Store, Keys], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +43,7 @@ class ClusterTarget:
     protected: bool = False
     login: PasswordLogin | None = None
     login_folder: Path | None = None
-    after_use: Callable[[Store, Keys], Awaitable[None]] | None = None
+    after_use: AfterUse | None = None
 
 
 def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> ClusterTarget:
@@ -56,8 +58,6 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
         return ClusterTarget(
             _parse_endpoints(env), cluster or "default", "INFCTL_ENDPOINTS", from_environment(), _token_file()
         )
-    from infctl.config.context import load_contexts, unknown_context
-
     config = load_contexts()
     name = context or config.default
     if not name:
@@ -67,7 +67,7 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
             hint="start one with infctl serve MODEL or infctl dev up, "
             f"or use --endpoints HOST:PORT, INFCTL_ENDPOINTS or a context in {config.path}",
         )
-    selected: Context | None = config.contexts.get(name)
+    selected = config.contexts.get(name)
     if selected is None:
         raise unknown_context(name, config)
     token_file = _token_file() or selected.read_token_file
@@ -84,8 +84,6 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
 
 
 def _find_login_folder(context: Context) -> Path | None:
-    from infctl.config.context import logins_home
-
     folder = context.tls.cert.parent if context.tls and context.tls.cert else None
     return folder if folder and folder.parent == logins_home() else None
 
@@ -113,9 +111,6 @@ def _parse_endpoints(text: str) -> tuple[str, ...]:
 @asynccontextmanager
 async def open_cluster(cluster_target: ClusterTarget) -> AsyncIterator[tuple[Store, Keys]]:
     """Yield a store and the cluster's keys, and close the store on exit."""
-    from infctl.client.cluster_store import ClusterStore
-    from infctl.store.keys import Keys
-
     keys = Keys(cluster_target.cluster)
     store = ClusterStore(
         cluster_target.endpoints,
@@ -138,9 +133,6 @@ async def open_cluster(cluster_target: ClusterTarget) -> AsyncIterator[tuple[Sto
 
 def actor() -> str:
     """Return user@host, for events and intents."""
-    import getpass  # not at the top: shell completion imports this module
-    import socket
-
     try:
         user = getpass.getuser()
     except KeyError, OSError:

@@ -9,14 +9,12 @@ import os
 import socket
 import time
 from binascii import a2b_base64, b2a_base64, crc32
+lazy import ssl
+lazy from collections.abc import Iterable
 
 from infctl.client.connect import find_cluster
 from infctl.config.context import cache_home
 from infctl.ports.tls import TlsFiles
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 LOOKUP_TIMEOUT_S = 0.25
 CACHE_FRESH_S = 5.0
@@ -144,8 +142,6 @@ def _connect(endpoint: str, tls: TlsFiles | None, deadline: float) -> socket.soc
 
 
 def _start_tls(connection: socket.socket, files: TlsFiles, host: str, deadline: float) -> socket.socket:
-    import ssl
-
     try:
         context = ssl.create_default_context(cafile=str(files.ca) if files.ca else None)
         if files.cert and files.key:

@@ -12,13 +12,14 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from textual import on, work
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
 from textual.events import Event, Key
 from textual.filter import LineFilter
+from textual.notifications import SeverityLevel
 from textual.widgets import Input
 
 from infctl.client.connect import ClusterTarget
@@ -43,11 +44,10 @@ from infctl.view.describe.render import Line
 from infctl.view.documents.build import Doc
 from infctl.view.kinds import WORDS, Kind
 from infctl.view.printable import flat
-
-if TYPE_CHECKING:  # imported in the background by `_load_in_background`
-    from textual.notifications import SeverityLevel
-
-    from infctl.tui.detail import Detail
+lazy from infctl.tui.detail import Detail
+lazy from infctl.tui.dialog import Dialog
+lazy from infctl.tui.help import Help
+lazy from infctl.tui.live_stats import poll_visible_rows
 
 LATE_IMPORTS = (
     *("infctl.tui.live_stats", "infctl.tui.detail", "infctl.tui.dialog", "yaml"),
@@ -179,8 +179,6 @@ class Dashboard(App[str]):
         for name in LATE_IMPORTS:
             await asyncio.to_thread(import_module, name)
         if self.settings.target is not None:
-            from infctl.tui.live_stats import poll_visible_rows
-
             await poll_visible_rows(self.board, self.settings.target, self._visible_rows)
 
     async def apply_update(self, update: FeedUpdate) -> None:
@@ -331,8 +329,6 @@ class Dashboard(App[str]):
 
     def open(self, kind: Kind, name: str, mode: Mode) -> None:
         """Open the detail view of an object."""
-        from infctl.tui.detail import Detail
-
         self.close_detail()
         self.detail = Detail(kind, name, mode, self.settings.target)
         self.query_one(Grid).display = False
@@ -484,8 +480,6 @@ class Dashboard(App[str]):
         self._paint_frame()
 
     def action_help(self) -> None:
-        from infctl.tui.help import Help
-
         self.push_screen(Help(self.settings.plain))
 
     # actions
@@ -518,8 +512,6 @@ class Dashboard(App[str]):
         if not self.may_act:
             self.notify(self._disabled_reason(), severity="warning", markup=False)
             return
-        from infctl.tui.dialog import Dialog
-
         targets = self._targets()
         if targets:
             self.push_screen(Dialog(action, kind, targets, self.settings.cluster, self.jobs, self.settings.plain))
@@ -532,8 +524,6 @@ class Dashboard(App[str]):
         return f"actions are disabled: {'ctrl+l unlocks them' if self.locked else 'the data is stale'}"
 
     def _on_job_output(self, job: Job) -> None:
-        from infctl.tui.dialog import Dialog
-
         if isinstance(self.screen, Dialog):
             self.screen.refresh_output(job)
         elif job.code is not None:

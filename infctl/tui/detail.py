@@ -5,6 +5,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
 from datetime import datetime
 
+lazy import yaml
+
 from infctl.client.api.daemon import LaunchInfo
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.details import fetch_launches, fetch_stream_info, follow_log
@@ -26,6 +28,7 @@ from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.gateway_models import StreamInfo
 from infctl.view.streams.report import page_of
 from infctl.view.wrap import hang
+lazy from infctl.view.explain import fault, pages, stream
 
 MAX_LOG_LINES = 5000  # log lines
 STREAM_POLL_SECONDS = 1.0
@@ -85,8 +88,6 @@ class Detail:
 
     def _build_page(self, context: PageContext) -> Page:
         if self.mode is Mode.WHY:
-            from infctl.view.explain import fault, pages, stream
-
             if self.kind in (Kind.GROUP, Kind.ENDPOINT):
                 return pages.endpoint(context, self.name).page
             if self.kind is Kind.NODE:
@@ -101,8 +102,6 @@ class Detail:
         return DESCRIBE[self.kind](context, self.name)
 
     def _render_document(self, board: Board) -> Iterator[Line]:
-        import yaml
-
         if (row := board.find(self.kind, self.name)) is not None:
             text = yaml.safe_dump(row.document, sort_keys=False, allow_unicode=True)
             yield from (((flat(line), ""),) for line in text.splitlines())

@@ -1,6 +1,7 @@
 """Object kinds and their aliases. Shell completion loads this module, so it must stay cheap to import."""
 
 from enum import StrEnum
+lazy import difflib
 
 
 class Kind(StrEnum):
@@ -47,7 +48,5 @@ WORDS: dict[str, Kind] = {**{k.value: k for k in Kind}, **{k.plural: k for k in 
 
 def nearest(word: str, known: list[str]) -> str:
     """Return the closest known word, or ""."""
-    import difflib
-
     matches = difflib.get_close_matches(word.lower(), known, n=1, cutoff=0.6)
     return matches[0] if matches else ""

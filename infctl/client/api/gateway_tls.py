@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+lazy from cryptography import x509
+
 from infctl.client.connect import ClusterTarget
 from infctl.config.host_address import dialable, in_url
 from infctl.store.records.gateways import GatewayRecord
@@ -87,8 +89,6 @@ def choose_name(certificate: str, address: str) -> str:
 
 def list_names(certificate: str) -> list[str]:
     """Raises ValueError."""
-    from cryptography import x509  # slow to import
-
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     try:
         listed = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

@@ -10,6 +10,7 @@ from infctl.client.ops.identities import list_controls, list_identities
 from infctl.domain.errors import InfctlError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
+lazy from infctl.client.hosts.login import save_controls
 
 _READ_SECONDS = 1.0  # for one read on an open connection
 
@@ -22,8 +23,6 @@ def follow_controls(target: ClusterTarget, login_folder: Path) -> ClusterTarget:
         with suppress(InfctlError, OSError):
             controls = list_controls(await asyncio.wait_for(list_identities(store, keys), _READ_SECONDS))
             if controls and set(controls) != known:
-                from infctl.client.hosts.login import save_controls  # slow to import
-
                 save_controls(login_folder, controls)
 
     return replace(target, after_use=save_if_changed)

@@ -22,6 +22,7 @@ from infctl.config.validation.yaml_source import Document, dotted, parse, read_f
 from infctl.domain.errors import ConfigError, InfctlError
 from infctl.store.keys import Keys
 from infctl.store.records.settings import GATEWAY, NODE, DaemonSettings, Settings
+lazy from infctl.adapters.valkey.store import ValkeyStore
 
 FILES = FOLDER / "settings"
 _UNITS = {GATEWAY: units.GATEWAY, NODE: units.NODED}
@@ -111,8 +112,6 @@ def _write_candidate(daemon: str, settings: DaemonSettings) -> Path:
 
 async def _check_request_store(state: HostState, candidate: Path) -> None:
     """A gateway starts even if it cannot use the store."""
-    from infctl.adapters.valkey.store import ValkeyStore  # slow to import
-
     if target := load_config(GatewayConfig, candidate).request_store.load():
         store = ValkeyStore(*target, Keys(state.cluster.name).root)
         try:

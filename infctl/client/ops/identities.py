@@ -4,6 +4,7 @@ import asyncio
 import time
 
 from msgspec.structs import replace
+lazy from cryptography import x509
 
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.revocation import put_revocation
@@ -70,8 +71,6 @@ async def check_removal(store: Store, keys: Keys, subject: str, *, force: bool) 
 
 def check_not_own(identity: Identity, tls: TlsFiles | None) -> None:
     """Raise Conflict if the command would lose its own access halfway."""
-    from cryptography import x509  # slow to import
-
     if tls and tls.cert:
         subject = x509.load_pem_x509_certificate(tls.cert.read_bytes()).subject
         if any(part.value in identity.etcd_users for part in subject):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -15,13 +15,11 @@ from infctl.store.records.images import ImageSpec
 from infctl.store.records.kv_store import KvStore
 from infctl.store.records.slo import ObjectiveRecord, SloPolicy
 from infctl.view.models.specs import spec_fields
-
-if TYPE_CHECKING:
-    from infctl.config.documents.group import WorkerPart
-    from infctl.config.documents.kinds import GroupDocument, PolicyDocument, PoolDocument
-    from infctl.config.documents.load import Located
-    from infctl.config.documents.replicas import RolePart
-    from infctl.config.validation.check import Part
+lazy from infctl.config.documents.group import WorkerPart
+lazy from infctl.config.documents.kinds import GroupDocument, PolicyDocument, PoolDocument
+lazy from infctl.config.documents.load import Located
+lazy from infctl.config.documents.replicas import RolePart
+lazy from infctl.config.validation.check import Part
 
 Spec = PoolSpec | GroupSpec | Policy
 THE_POLICY = "default"  # a cluster has one

@@ -9,6 +9,7 @@ from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import InfctlError
 from infctl.domain.request.phases import TERMINAL
 from infctl.view.state.snapshot import Snapshot
+lazy from infctl.client.api.gateway import open_gateway
 
 GATEWAY_TIMEOUT_S = 2.0  # seconds; a frozen gateway must not hold up a listing
 
@@ -27,7 +28,6 @@ async def live_positions(
     errors: dict[str, str] = {}
     if not owned:
         return positions, errors
-    from infctl.client.api.gateway import open_gateway  # httpx is slow to import
 
     async def fetch(owner: str, names: list[str]) -> None:
         try:

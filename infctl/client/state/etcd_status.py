@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 from infctl.domain.errors import StoreDenied, StoreError
 from infctl.ports.store import Store
+lazy from infctl.adapters.etcd import EtcdStore
+lazy from infctl.adapters.etcd.admin import EtcdAdmin
 
 POLL_INTERVAL_S = 3.0
 POLL_TIMEOUT_S = 2.0
@@ -36,9 +38,6 @@ async def poll_status(store: Store, latest: list[EtcdStatus | None]) -> AsyncIte
 
 
 async def _poll(store: Store, latest: list[EtcdStatus | None], polled: asyncio.Event) -> None:
-    from infctl.adapters.etcd import EtcdStore
-    from infctl.adapters.etcd.admin import EtcdAdmin
-
     names: dict[int, str] = {}
     while True:
         try:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.cli.options import ClusterFlags
-from infctl.client import cluster_store
 from infctl.client.connect import open_cluster
 from infctl.client.diagnose import cluster_status
 from infctl.client.hosts import api
@@ -111,7 +110,7 @@ async def test_a_login_learns_of_new_control_hosts_with_its_next_command(laptop,
         monkeypatch.setattr(EtcdAdmin, "members", AsyncMock(return_value=()))
         await cluster_status.read_status(target)
     else:
-        monkeypatch.setattr(cluster_store, "ClusterStore", lambda *_, **__: store)
+        monkeypatch.setattr("infctl.client.connect.ClusterStore", lambda *_, **__: store)
         async with open_cluster(target):
             pass
     assert ClusterFlags().resolve().endpoints == (*OLD.endpoints, *NEW.endpoints)
