@@ -67,6 +67,31 @@ BelowMin = Annotated[bool, typer.Option("--allow-below-min", help="Proceed even 
 Format = Annotated[Output, typer.Option("-o", "--output", help="Output format.")]
 TableFormat = Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="Output format.")]
 TextFormat = Annotated[str, typer.Option("-o", "--output", metavar="text|json|yaml", help="Output format.")]
+OutputFile = Annotated[
+    str, typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory.")
+]
+InputFiles = Annotated[
+    list[str], typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable.")
+]
+NvmlLibrary = Annotated[
+    str, typer.Option("--nvml-library", metavar="FILE", help="Path to libnvidia-ml.so.1, to override the default.")
+]
+Mounts = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--mount",
+        metavar="SRC[:DST][:rw]",
+        help="Mount a host path in the container; read-only without :rw. Repeatable.",
+    ),
+]
+KvStoreFolder = Annotated[
+    str | None,
+    typer.Option(
+        "--kv-store",
+        metavar="DIR",
+        help="Share the KV cache through this folder, so that streams resume sooner after a crash.",
+    ),
+]
 NoHeaders = Annotated[bool, typer.Option("--no-headers", help="Omit the header row.")]
 
 

@@ -1,12 +1,10 @@
 """`infctl apply`: create or update pools, groups and the policy from YAML files."""
 
-from typing import Annotated, Any
-
-import typer
+from typing import Any
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
-from infctl.cli.options import ClusterFlags, DryRun, Reason, Yes
+from infctl.cli.options import ClusterFlags, DryRun, InputFiles, Reason, Yes
 from infctl.cli.runner import run_async
 from infctl.cli.spec_files import note_rollout, read_specs
 from infctl.cli.tree import leaf
@@ -35,10 +33,7 @@ def command() -> Any:
 
 def apply(
     cluster_flags: ClusterFlags,
-    files: Annotated[
-        list[str],
-        typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
-    ],
+    files: InputFiles,
     dry_run: DryRun = False,
     reason: Reason = "",
     yes: Yes = False,

@@ -2,12 +2,10 @@
 
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
-
-import typer
+from typing import Any
 
 from infctl.cli import io
-from infctl.cli.options import ClusterFlags
+from infctl.cli.options import ClusterFlags, OutputFile
 from infctl.cli.runner import run_async
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.support_bundle import collect, write
@@ -40,10 +38,7 @@ def command() -> Any:
 
 def bundle(
     cluster_flags: ClusterFlags,
-    file: Annotated[
-        str,
-        typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory."),
-    ] = "",
+    file: OutputFile = "",
 ) -> None:
     run_async(_bundle(file, cluster_flags))
 

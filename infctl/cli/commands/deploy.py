@@ -8,7 +8,7 @@ from infctl.cli import io
 from infctl.cli.commands.apply import format_changes
 from infctl.cli.commands.dev import parse_engine
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
-from infctl.cli.options import ClusterFlags, Timeout, Wait, Yes, check_output
+from infctl.cli.options import ClusterFlags, KvStoreFolder, Mounts, Timeout, Wait, Yes, check_output
 from infctl.cli.output.data import print_yaml
 from infctl.cli.output.first_request import print_first_request
 from infctl.cli.pool_session import PoolSession, open_pool
@@ -87,14 +87,7 @@ def deploy(
         str, typer.Option("--python", metavar="PATH", help="Path on the nodes of the Python that has SGLang.")
     ] = "",
     image: Annotated[str, typer.Option("--image", metavar="NAME", help="Run SGLang from this container image.")] = "",
-    mounts: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--mount",
-            metavar="SRC[:DST][:rw]",
-            help="Mount a host path in the container; read-only without :rw. Repeatable.",
-        ),
-    ] = None,
+    mounts: Mounts = None,
     labels: Annotated[
         str,
         typer.Option(
@@ -102,14 +95,7 @@ def deploy(
         ),
     ] = "",
     gpus: Annotated[str, typer.Option("--gpus", metavar="GPU,...", help="Use only these GPUs of a node.")] = "",
-    kv_store: Annotated[
-        str | None,
-        typer.Option(
-            "--kv-store",
-            metavar="DIR",
-            help="Share the KV cache through this folder, so that streams resume sooner after a crash.",
-        ),
-    ] = None,
+    kv_store: KvStoreFolder = None,
     kv_in_memory: Annotated[
         bool, typer.Option("--kv-in-memory", help="Like --kv-store, but in each host's memory.")
     ] = False,

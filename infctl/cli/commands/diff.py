@@ -7,7 +7,7 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.confirmation import warn_downtime
-from infctl.cli.options import ClusterFlags, check_output
+from infctl.cli.options import ClusterFlags, InputFiles, check_output
 from infctl.cli.output.data import print_json, print_yaml
 from infctl.cli.runner import run_async
 from infctl.cli.spec_files import note_rollout, read_specs
@@ -38,10 +38,7 @@ def command() -> Any:
 
 def diff(
     cluster_flags: ClusterFlags,
-    files: Annotated[
-        list[str],
-        typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
-    ],
+    files: InputFiles,
     output: Annotated[str, typer.Option("-o", "--output", metavar="diff|json|yaml", help="Output format.")] = "diff",
 ) -> None:
     check_output(output, "diff", "json", "yaml")

@@ -11,7 +11,7 @@ from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change, warn_downtime
 from infctl.cli.host_drain import show_host_gateway, show_quorum, warn_left_alone, watch_host_gateway
 from infctl.cli.multi_target import confirmation_word, run_concurrently, run_each, select_targets, targets_of
-from infctl.cli.options import ClusterFlags, Confirm, DryRun, Labels, Reason, Yes
+from infctl.cli.options import BelowMin, ClusterFlags, Confirm, DryRun, Labels, Reason, Yes
 from infctl.cli.progress import parse_duration, show_gateway_plan, show_plan, warn_blocked, watch_intent
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
@@ -68,9 +68,7 @@ def drain(
         typer.Option("--deadline", metavar="TIME", help="Total time, e.g. 90s or 15m. Default: the group's setting."),
     ] = "",
     reason: Reason = "",
-    below_min: Annotated[
-        bool, typer.Option("--allow-below-min", help="Proceed even if the pool drops below minReady.")
-    ] = False,
+    below_min: BelowMin = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it finishes.")] = True,
     monitor: Annotated[bool, typer.Option("--monitor", help="Follow a drain that is already running.")] = False,
     dry_run: DryRun = False,

@@ -9,7 +9,7 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes
+from infctl.cli.options import ClusterFlags, Confirm, DryRun, NvmlLibrary, OutputFile, Reason, Yes
 from infctl.cli.runner import run_async
 from infctl.cli.tree import leaf
 from infctl.client.drill.check_run import CheckPlan, CheckRun, choose_kill
@@ -50,17 +50,12 @@ def command() -> Any:
 def check(
     cluster_flags: ClusterFlags,
     pool: Annotated[str, typer.Option("--pool", metavar="NAME", help="Pool to check. Default: the only pool.")] = "",
-    file: Annotated[
-        str,
-        typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory."),
-    ] = "",
+    file: OutputFile = "",
     force: Annotated[
         bool,
         typer.Option("--force", help="Kill even if the policy does not allow drills or an error budget is exhausted."),
     ] = False,
-    nvml_library: Annotated[
-        str, typer.Option("--nvml-library", metavar="FILE", help="Path to libnvidia-ml.so.1, to override the default.")
-    ] = "",
+    nvml_library: NvmlLibrary = "",
     dry_run: DryRun = False,
     reason: Reason = "",
     yes: Yes = False,

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.options import TableFormat, check_output
+from infctl.cli.options import NvmlLibrary, TableFormat, check_output
 from infctl.cli.output.data import print_json, print_yaml
 from infctl.cli.output.table import print_cells
 from infctl.cli.progress import parse_duration
@@ -76,9 +76,7 @@ def doctor(
     kernel_log: Annotated[
         str, typer.Option("--kernel-log", metavar="FILE", help="Read this file instead of /dev/kmsg; dmesg text works.")
     ] = "",
-    library: Annotated[
-        str, typer.Option("--nvml-library", metavar="FILE", help="Path to libnvidia-ml.so.1, to override the default.")
-    ] = "",
+    library: NvmlLibrary = "",
     env: Annotated[
         list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set a variable for the canaries.")
     ] = None,

@@ -9,7 +9,7 @@ import typer
 
 from infctl.cli import io
 from infctl.cli.commands.dev import Engine, parse_engine
-from infctl.cli.options import check_output
+from infctl.cli.options import KvStoreFolder, Mounts, check_output
 from infctl.cli.output.data import print_yaml
 from infctl.cli.output.first_request import print_first_request
 from infctl.cli.runner import run_async
@@ -70,22 +70,8 @@ def serve(
             "--runtime", metavar="podman|docker", help="Container runtime for --image. Default: podman, if installed."
         ),
     ] = "",
-    mounts: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--mount",
-            metavar="SRC[:DST][:rw]",
-            help="Mount a host path in the container; read-only without :rw. Repeatable.",
-        ),
-    ] = None,
-    kv_store: Annotated[
-        str | None,
-        typer.Option(
-            "--kv-store",
-            metavar="DIR",
-            help="Share the KV cache through this folder, so that streams resume sooner after a crash.",
-        ),
-    ] = None,
+    mounts: Mounts = None,
+    kv_store: KvStoreFolder = None,
     kv_in_memory: Annotated[
         bool, typer.Option("--kv-in-memory", help="Like --kv-store, but in the host's memory.")
     ] = False,
