@@ -15,24 +15,19 @@ def _status_getter(key: str) -> Callable[[Doc], Any]:
     return lambda document: document["status"][key]
 
 
-def _plain(title: str, key: str, *, wide: bool = False, right: bool = True) -> Column:
+def _plain(title: str, key: str, text: Callable[[Any], str] = str, *, wide: bool = False, right: bool = True) -> Column:
+    """Make a column of a field of the status; an unknown value is a dash."""
+
     def cell(document: Doc, now: datetime) -> str:
         value = document["status"][key]
-        return "-" if value is None else str(value)
+        return "-" if value is None else text(value)
 
     return Column(title, cell, wide, right, sort_by=_status_getter(key))
 
 
-def _seconds(title: str, key: str, *, wide: bool = False) -> Column:
+def _seconds(title: str, key: str) -> Column:
     """Make a column of durations such as `85ms` and `1.20s`."""
-
-    def cell(document: Doc, now: datetime) -> str:
-        value = document["status"][key]
-        if value is None:
-            return "-"
-        return f"{value * 1000.0:.0f}ms" if value < 1.0 else f"{value:.2f}s"
-
-    return Column(title, cell, wide, right=True, sort_by=_status_getter(key))
+    return _plain(title, key, lambda value: f"{value * 1000.0:.0f}ms" if value < 1.0 else f"{value:.2f}s")
 
 
 def _fraction(title: str, used_key: str, total_key: str, *, memory: bool = False) -> Column:
@@ -49,19 +44,11 @@ def _fraction(title: str, used_key: str, total_key: str, *, memory: bool = False
 
 
 def _unit(title: str, key: str, unit: str) -> Column:
-    def cell(document: Doc, now: datetime) -> str:
-        value = document["status"][key]
-        return "-" if value is None else f"{value:.0f}{unit}"
-
-    return Column(title, cell, right=True, sort_by=_status_getter(key))
+    return _plain(title, key, lambda value: f"{value:.0f}{unit}")
 
 
 def _percent(title: str, key: str, *, wide: bool = False) -> Column:
-    def cell(document: Doc, now: datetime) -> str:
-        value = document["status"][key]
-        return "-" if value is None else f"{value:.0%}"
-
-    return Column(title, cell, wide, right=True, sort_by=_status_getter(key))
+    return _plain(title, key, lambda value: f"{value:.0%}", wide=wide)
 
 
 _NAME = Column("NAME", lambda d, _: str(d["metadata"]["name"]))
