@@ -14,33 +14,26 @@ from typing import Final, Literal
 
 from infctl.domain.errors import StartFailed
 from infctl_daemon.proc import cgroupfs, spawn
-from infctl_daemon.proc.container import UNKNOWN, Container, ExitStatus, ResourceLimits, SpawnRequest
+from infctl_daemon.proc.container import Container, ResourceLimits, SpawnRequest
 from infctl_daemon.proc.exec_request import ExecRequest
 from infctl_daemon.proc.procfs import ProcessId
-from infctl_daemon.proc.session import main_of
+from infctl_daemon.proc.session import ChildContainer, main_of
 
 PREFIX: Final = "cgroup:"
 # enough for `enter.py`; the engine's environment is in the request file
 MINIMAL_ENV = {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
 
 
-class CgroupContainer:
-    """`child` is None when an earlier daemon started it."""
-
+class CgroupContainer(ChildContainer):
     kind: Literal["cgroup"] = "cgroup"
 
     def __init__(self, path: Path, main: ProcessId, child: subprocess.Popen[bytes] | None) -> None:
         self._path = path
-        self._main = main
-        self._child = child
+        super().__init__(main, child)
 
     @property
     def name(self) -> str:
         return f"{PREFIX}{self._path}"
-
-    @property
-    def main(self) -> ProcessId:
-        return self._main
 
     def pids(self) -> frozenset[int] | None:
         return cgroupfs.pids(self._path)
@@ -50,12 +43,6 @@ class CgroupContainer:
 
     def oom_kills(self) -> int:
         return cgroupfs.oom_kills(self._path)
-
-    def status_now(self) -> ExitStatus:
-        return ExitStatus.of(self._child.poll()) if self._child else UNKNOWN
-
-    async def status(self) -> ExitStatus:
-        return self.status_now()
 
     async def remove(self) -> bool:
         for _ in range(20):

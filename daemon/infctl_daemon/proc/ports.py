@@ -10,24 +10,12 @@ import socket
 import zlib
 from collections.abc import Callable, Collection
 
+from infctl.adapters.free_port import is_free as is_free
 from infctl.config.host_address import LOOPBACK
 
 FIRST = 12000
 LAST = 21999
 STEP = 300
-
-
-def is_free(port: int, host: str = LOOPBACK) -> bool:
-    """Check that the port can be bound. Sockets in TIME_WAIT do not count."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as sock:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            sock.bind((host, port))
-            sock.listen(1)
-        except OSError:
-            return False
-    return True
 
 
 def is_local_address(host: str) -> bool:

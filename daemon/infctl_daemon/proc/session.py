@@ -27,23 +27,30 @@ def find_living(main: ProcessId) -> list[ProcessId]:
     return [stat.ident for stat in procfs.members(procfs.snapshot(), main) if not stat.has_exited]
 
 
-class SessionContainer:
-    """`child` is None when an earlier daemon started it."""
+class ChildContainer:
+    """A container whose main process a daemon started itself. `child` is None when that was an earlier daemon."""
 
+    def __init__(self, main: ProcessId, child: subprocess.Popen[bytes] | None) -> None:
+        self.main = main
+        self._child = child
+
+    def status_now(self) -> ExitStatus:
+        return ExitStatus.of(self._child.poll()) if self._child else UNKNOWN
+
+    async def status(self) -> ExitStatus:
+        return self.status_now()
+
+
+class SessionContainer(ChildContainer):
     kind: Literal["session"] = "session"
 
     def __init__(self, main: ProcessId, child: subprocess.Popen[bytes] | None) -> None:
-        self._main = main
-        self._child = child
+        super().__init__(main, child)
         self._oom = OomKills.of(main.pid)
 
     @property
     def name(self) -> str:
-        return f"{PREFIX}{self._main.pid}"
-
-    @property
-    def main(self) -> ProcessId:
-        return self._main
+        return f"{PREFIX}{self.main.pid}"
 
     def pids(self) -> frozenset[int] | None:
         return None
@@ -54,15 +61,9 @@ class SessionContainer:
     def oom_kills(self) -> int:
         return self._oom.since if self._oom else 0
 
-    def status_now(self) -> ExitStatus:
-        return ExitStatus.of(self._child.poll()) if self._child else UNKNOWN
-
-    async def status(self) -> ExitStatus:
-        return self.status_now()
-
     async def remove(self) -> bool:
         self.status_now()  # reaps the child
-        return not await asyncio.to_thread(find_living, self._main)
+        return not await asyncio.to_thread(find_living, self.main)
 
 
 class SessionDriver:

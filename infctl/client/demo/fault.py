@@ -36,18 +36,14 @@ class Target:
     def inject(self, fault: Fault) -> InjectedFault:
         """Kill or freeze; psutil checks the start time, so no other process is hit."""
         rank, title = self._tree.ranks[-1]
+        at = time.monotonic()
+        at_ms = time.time() * 1000.0
         if fault is Fault.FREEZE_RANK:
-            at = time.monotonic()
-            at_ms = time.time() * 1000.0
             rank.send_signal(signal.SIGSTOP)
             return InjectedFault(f"SIGSTOP to {title} (pid {rank.pid})", at, at_ms)
         if fault is Fault.KILL_RANK:
-            at = time.monotonic()
-            at_ms = time.time() * 1000.0
             rank.send_signal(signal.SIGKILL)
             return InjectedFault(f"SIGKILL to {title} (pid {rank.pid})", at, at_ms)
-        at = time.monotonic()
-        at_ms = time.time() * 1000.0
         for process in self._tree.processes:
             with contextlib.suppress(psutil.Error):
                 process.send_signal(signal.SIGKILL)

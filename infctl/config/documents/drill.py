@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
-from infctl.config.validation.check import Part, check, nearest
+from infctl.config.validation.check import Part, check, check_choice, nearest
 from infctl.config.validation.values import Metadata, PlainText, Seconds, SomeSeconds
 from infctl.config.validation.yaml_source import Document, Problem, fail, parse
 from infctl.domain.drill import model as domain
@@ -40,21 +40,11 @@ Errors = Literal["overloaded", "unavailable", "deadline", "cancelled", "not_reco
 
 
 def _check_act(text: str) -> str:
-    return _check_choice(text, [str(act) for act in Act])
+    return check_choice(text, [str(act) for act in Act])
 
 
 def _check_target(text: str) -> str:
-    return _check_choice(text, [str(part) for part in Target])
-
-
-def _check_choice(text: str, choices: list[str]) -> str:
-    if text not in choices:
-        suggestion = nearest(text, choices)
-        raise ValueError(
-            f"unknown value {text!r}, "
-            + (f"did you mean {suggestion}?" if suggestion else f"one of {', '.join(choices)}")
-        )
-    return text
+    return check_choice(text, [str(part) for part in Target])
 
 
 class FaultPart(Part):

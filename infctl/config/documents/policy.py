@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field
 
 from infctl.config.documents.slo import SloPart
-from infctl.config.validation.check import Part, nearest
+from infctl.config.validation.check import Part, check_choice
 from infctl.config.validation.values import Metadata, PlainText
 from infctl.config.validation.yaml_source import Document, Problem
 from infctl.domain.gpu.types import FaultClass
@@ -17,14 +17,7 @@ POLICY_NAME = "default"
 
 
 def _check_fault_class(text: str) -> str:
-    classes = [str(fault_class) for fault_class in FaultClass]
-    if text not in classes:
-        suggestion = nearest(text, classes)
-        raise ValueError(
-            f"unknown class {text!r}, "
-            + (f"did you mean {suggestion}?" if suggestion else f"one of {', '.join(classes)}")
-        )
-    return text
+    return check_choice(text, [str(fault_class) for fault_class in FaultClass], "class")
 
 
 class XidPart(Part):

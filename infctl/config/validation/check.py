@@ -136,3 +136,14 @@ def nearest(word: str, known: list[str]) -> str:
         word.lower().replace("_", "").replace("-", ""), list(by_lower_case), n=1, cutoff=0.6
     )
     return by_lower_case[matches[0]] if matches else ""
+
+
+def check_choice(text: str, choices: list[str], label: str = "value") -> str:
+    """Return `text` if it is one of `choices`. Raises ValueError."""
+    if text not in choices:
+        suggestion = nearest(text, choices)
+        raise ValueError(
+            f"unknown {label} {text!r}, "
+            + (f"did you mean {suggestion}?" if suggestion else f"one of {', '.join(choices)}")
+        )
+    return text

@@ -6,6 +6,7 @@ from contextlib import aclosing
 
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Events, Relist
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 
 async def wait_for_change(store: RequestStore, prefixes: Iterable[str], since: int, seconds: float) -> int:
@@ -15,9 +16,7 @@ async def wait_for_change(store: RequestStore, prefixes: Iterable[str], since: i
         done, _ = await asyncio.wait(watches, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         return max((watch.result() for watch in done), default=since)
     finally:
-        for watch in watches:
-            watch.cancel()
-        await asyncio.gather(*watches, return_exceptions=True)
+        await cancel_and_wait(*watches)
 
 
 async def _wait_for_revision(store: RequestStore, prefix: str, since: int) -> int:

@@ -34,6 +34,7 @@ from infctl_daemon.gateway.workers.process import WorkerProcess
 from infctl_daemon.runtime import log as logging
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.read_access import ReadAccess
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 RESTART_SECONDS = 1.0  # between two starts of a worker, at least
 RELEASE_SECONDS = 5.0
@@ -262,9 +263,7 @@ class Supervisor:
 
     async def _stop_accepting(self) -> None:
         self._is_ending = True
-        for acceptor in self._acceptors:
-            acceptor.cancel()
-        await asyncio.gather(*self._acceptors, return_exceptions=True)
+        await cancel_and_wait(*self._acceptors)
         for sockets in self._sockets.values():
             for sock in sockets:
                 sock.close()
