@@ -25,10 +25,6 @@ class Action:
     button: str = ""  # button text, if not the label
     needs_reason: bool = False
 
-    @property
-    def word(self) -> str:
-        return self.command[-1]
-
 
 _NODE = Kind.NODE
 _GROUP = Kind.GROUP

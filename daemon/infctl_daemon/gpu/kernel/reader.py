@@ -23,7 +23,6 @@ from infctl_daemon.gpu.kernel.source import LogSource, SourceEnded, Waker
 from infctl_daemon.proc import procfs
 from infctl_daemon.runtime.log import Logger
 
-DEVICE = "/dev/kmsg"
 FILE = "kernel-log.json"
 PAUSES = (1.0, 60.0)  # initial and maximum seconds before reopening
 _BACKOFF_RESET_SECONDS = 60.0  # seconds of reading after which the backoff resets
