@@ -1,5 +1,6 @@
 """Stream filter options shared by `streams ls`, `migrate` and `cancel`."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import typer
@@ -8,17 +9,7 @@ from infctl.domain.errors import UsageError
 lazy from infctl.cli.progress import parse_duration
 lazy from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
 
-GroupFilter = Annotated[str, typer.Option("--group", metavar="GROUP,...", help="Only streams on these groups.")]
-NodeFilter = Annotated[str, typer.Option("--node", metavar="NODE", help="Only streams on groups of this node.")]
-StateFilter = Annotated[
-    str, typer.Option("--state", metavar="STATE,...", help="running, ended, all, or a state such as decoding.")
-]
-ContractFilter = Annotated[
-    str, typer.Option("--contract", metavar="exact|continuable|none", help="Only streams with this recovery contract.")
-]
-ClientFilter = Annotated[str, typer.Option("--client", metavar="KEY,...", help="Only streams of these API key names.")]
-Older = Annotated[str, typer.Option("--older", metavar="TIME", help="Only streams older than this, e.g. 5m.")]
-Younger = Annotated[str, typer.Option("--younger", metavar="TIME", help="Only streams younger than this.")]
+Addresses = Annotated[list[str] | None, typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False)]
 MaxConcurrent = Annotated[
     int, typer.Option("--max-concurrent", metavar="N", help="Maximum number of streams in progress.")
 ]
@@ -26,27 +17,36 @@ TextOrJson = Annotated[str, typer.Option("-o", "--output", metavar="text|json", 
 MAX_CONCURRENT = 100  # a batch of intents is written in one etcd transaction
 
 
-def build_stream_filter(
-    group: str = "",
-    node: str = "",
-    state: str = "running",
-    contract: str = "",
-    client: str = "",
-    older: str = "",
-    younger: str = "",
-    names: frozenset[str] = frozenset(),
-) -> StreamFilter:
-    """Build a stream filter from option values. Raises UsageError."""
-    return StreamFilter(
-        names=names,
-        groups=_parse_names(group, "--group"),
-        nodes=_parse_names(node, "--node"),
-        states=states_of(_parse_names(state, "--state")),
-        contracts=contracts_of(_parse_names(contract, "--contract")),
-        clients=_parse_names(client, "--client"),
-        older=parse_duration(older, "--older") if older else 0.0,
-        younger=parse_duration(younger, "--younger") if younger else 0.0,
+@dataclass(frozen=True)
+class StreamFlags:
+    """The options that select streams. `tree.leaf` adds them to each command that takes `stream_flags`."""
+
+    group: Annotated[str, typer.Option("--group", metavar="GROUP,...", help="Only streams on these groups.")] = ""
+    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Only streams on groups of this node.")] = ""
+    state: Annotated[
+        str, typer.Option("--state", metavar="STATE,...", help="running, ended, all, or a state such as decoding.")
+    ] = "running"
+    contract: Annotated[
+        str,
+        typer.Option("--contract", metavar="exact|continuable|none", help="Only streams with this recovery contract."),
+    ] = ""
+    client: Annotated[str, typer.Option("--client", metavar="KEY,...", help="Only streams of these API key names.")] = (
+        ""
     )
+    older: Annotated[str, typer.Option("--older", metavar="TIME", help="Only streams older than this, e.g. 5m.")] = ""
+    younger: Annotated[str, typer.Option("--younger", metavar="TIME", help="Only streams younger than this.")] = ""
+
+    def to_filter(self) -> StreamFilter:
+        """Raises UsageError."""
+        return StreamFilter(
+            groups=_parse_names(self.group, "--group"),
+            nodes=_parse_names(self.node, "--node"),
+            states=states_of(_parse_names(self.state, "--state")),
+            contracts=contracts_of(_parse_names(self.contract, "--contract")),
+            clients=_parse_names(self.client, "--client"),
+            older=parse_duration(self.older, "--older") if self.older else 0.0,
+            younger=parse_duration(self.younger, "--younger") if self.younger else 0.0,
+        )
 
 
 def _parse_names(text: str, flag: str) -> frozenset[str]:

@@ -9,7 +9,6 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from infctl.cli import io
-from infctl.cli.options import ClusterFlags
 lazy from infctl.view.kinds import nearest
 
 SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
@@ -79,7 +78,7 @@ def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
     app = typer.Typer(
         add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, context_settings=dict(SETTINGS)
     )
-    app.command(name, cls=_Command, help=help)(_expand_cluster_flags(callback))
+    app.command(name, cls=_Command, help=help)(_expand_flags(callback))
     command: Any = typer.main.get_command(app)
     for parameter in command.params:
         if parameter.param_type_name == "argument" and not parameter.help:
@@ -91,19 +90,22 @@ def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
     return command
 
 
-def _expand_cluster_flags(callback: Callable[..., None]) -> Callable[..., None]:
-    """Show Typer the options of `ClusterFlags`, after the command's own, in place of a parameter `cluster_flags`."""
-    parameters = dict(inspect.signature(callback, eval_str=True).parameters)
-    if parameters.pop("cluster_flags", None) is None:
-        return callback
-    flags = inspect.signature(ClusterFlags, eval_str=True).parameters
+def _expand_flags(callback: Callable[..., None]) -> Callable[..., None]:
+    """Show Typer, in place of each parameter named `*_flags`, the options of its class. The cluster's come last."""
+    declared = inspect.signature(callback, eval_str=True).parameters
+    groups = {name: inspect.signature(declared[name].annotation) for name in declared if name.endswith("_flags")}
+    shown: list[inspect.Parameter] = []
+    for name in sorted(declared, key=lambda name: name == "cluster_flags"):
+        shown += groups[name].parameters.values() if name in groups else [declared[name]]
 
     def run(**arguments: Any) -> None:
-        cluster_flags = ClusterFlags(**{name: arguments.pop(name) for name in flags})
-        callback(cluster_flags=cluster_flags, **arguments)
+        for name, group in groups.items():
+            arguments[name] = declared[name].annotation(*map(arguments.pop, group.parameters))
+        callback(**arguments)
 
-    run.__signature__ = inspect.Signature([*parameters.values(), *flags.values()])  # type: ignore[attr-defined]
-    return run
+    keywords = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in shown]
+    run.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
+    return run if groups else callback
 
 
 def _no_input_option() -> Any:

@@ -1,27 +1,13 @@
 """`infctl cancel`: cancel running streams and verify that their engines dropped them."""
 
-from typing import Annotated, Any
-
-import typer
+from typing import Any
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes, check_output
 from infctl.cli.runner import run_async
 from infctl.cli.stream_batch import add_addresses, confirmation_word, find_streams, run_batch, show_plan
-from infctl.cli.stream_options import (
-    ClientFilter,
-    ContractFilter,
-    GroupFilter,
-    MaxConcurrent,
-    NodeFilter,
-    Older,
-    StateFilter,
-    TextOrJson,
-    Younger,
-    build_stream_filter,
-    check_max_concurrent,
-)
+from infctl.cli.stream_options import Addresses, MaxConcurrent, StreamFlags, TextOrJson, check_max_concurrent
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.ops.stream_batch import BatchRequest
@@ -50,17 +36,9 @@ def command() -> Any:
 
 def cancel(
     cluster_flags: ClusterFlags,
-    addresses: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
-    ] = None,
-    group: GroupFilter = "",
-    node: NodeFilter = "",
-    state: StateFilter = "running",
-    contract: ContractFilter = "",
-    client: ClientFilter = "",
-    older: Older = "",
-    younger: Younger = "",
+    addresses: Addresses = None,
+    *,
+    stream_flags: StreamFlags,
     max_concurrent: MaxConcurrent = 64,
     dry_run: DryRun = False,
     output: TextOrJson = "text",
@@ -68,9 +46,7 @@ def cancel(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    stream_filter = add_addresses(
-        addresses or [], build_stream_filter(group, node, state, contract, client, older, younger)
-    )
+    stream_filter = add_addresses(addresses or [], stream_flags.to_filter())
     check_output(output, "text", "json")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
     run_async(

@@ -10,19 +10,7 @@ from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes, check
 from infctl.cli.progress import parse_target
 from infctl.cli.runner import run_async
 from infctl.cli.stream_batch import add_addresses, confirmation_word, find_streams, run_batch, show_plan
-from infctl.cli.stream_options import (
-    ClientFilter,
-    ContractFilter,
-    GroupFilter,
-    MaxConcurrent,
-    NodeFilter,
-    Older,
-    StateFilter,
-    TextOrJson,
-    Younger,
-    build_stream_filter,
-    check_max_concurrent,
-)
+from infctl.cli.stream_options import Addresses, MaxConcurrent, StreamFlags, TextOrJson, check_max_concurrent
 from infctl.cli.tree import leaf
 from infctl.client.connect import open_cluster
 from infctl.client.ops.stream_batch import BatchRequest
@@ -55,18 +43,10 @@ def command() -> Any:
 
 def migrate(
     cluster_flags: ClusterFlags,
-    addresses: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
-    ] = None,
+    addresses: Addresses = None,
     to: Annotated[str, typer.Option("--to", metavar="group/NAME", help="Target group. Default: automatic.")] = "",
-    group: GroupFilter = "",
-    node: NodeFilter = "",
-    state: StateFilter = "running",
-    contract: ContractFilter = "",
-    client: ClientFilter = "",
-    older: Older = "",
-    younger: Younger = "",
+    *,
+    stream_flags: StreamFlags,
     max_concurrent: MaxConcurrent = 8,
     dry_run: DryRun = False,
     output: TextOrJson = "text",
@@ -74,9 +54,7 @@ def migrate(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    stream_filter = add_addresses(
-        addresses or [], build_stream_filter(group, node, state, contract, client, older, younger)
-    )
+    stream_filter = add_addresses(addresses or [], stream_flags.to_filter())
     destination = parse_target(to, "group").partition("/")[2] if to else ""
     check_output(output, "text", "json")
     confirm_flags = ConfirmFlags(reason, yes, confirm)

@@ -15,16 +15,7 @@ from infctl.cli.output.data import print_json, print_lines, print_names, print_y
 from infctl.cli.output.page import print_page
 from infctl.cli.output.table import print_table
 from infctl.cli.runner import run_async
-from infctl.cli.stream_options import (
-    ClientFilter,
-    ContractFilter,
-    GroupFilter,
-    NodeFilter,
-    Older,
-    StateFilter,
-    Younger,
-    build_stream_filter,
-)
+from infctl.cli.stream_options import StreamFlags
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.cli.watch import watch_kinds
 from infctl.client.connect import open_cluster
@@ -102,13 +93,8 @@ def command() -> Any:
 
 def ls(
     cluster_flags: ClusterFlags,
-    group: GroupFilter = "",
-    node: NodeFilter = "",
-    state: StateFilter = "running",
-    contract: ContractFilter = "",
-    client: ClientFilter = "",
-    older: Older = "",
-    younger: Younger = "",
+    *,
+    stream_flags: StreamFlags,
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing changes.")] = False,
     sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORT_KEYS), help="Sort key.")] = "age",
     output: Format = Output.TABLE,
@@ -116,7 +102,7 @@ def ls(
 ) -> None:
     if sort_by not in SORT_KEYS:
         raise UsageError(f"unknown sort key {sort_by!r}", hint=f"one of: {', '.join(SORT_KEYS)}")
-    stream_filter = build_stream_filter(group, node, state, contract, client, older, younger)
+    stream_filter = stream_flags.to_filter()
     if watch and sort_by != "age":
         raise UsageError("--sort-by cannot be combined with -w",
                          hint="infctl dashboard can sort a live list")  # fmt: skip
