@@ -31,14 +31,6 @@ class Recovery(StrEnum):
     NONE = "none"  # planned, or not a fault
 
 
-class Routing(StrEnum):
-    """The effect on new requests while nothing more is known."""
-
-    KEEP = "keep"
-    LOWER = "lower"
-    STOP = "stop"
-
-
 class Cause(StrEnum):
     CRASH = "process-exited"  # includes an unrequested exit with code 0
     OUT_OF_MEMORY = "out-of-memory"  # the kernel killed it, for its cgroup or for the host
@@ -94,7 +86,6 @@ class Traits:
 
     kind: Kind
     recovery: Recovery
-    routing: Routing
     unexplained: bool = False
     own_budget: bool = False
     hint: str = ""
@@ -105,79 +96,75 @@ class Traits:
 
 
 _LOG_HINT = "check the end of the engine's log; infctl describe shows its path"
-_PLANNED = Traits(Kind.PLANNED, Recovery.NONE, Routing.STOP)
+_PLANNED = Traits(Kind.PLANNED, Recovery.NONE)
 _TRAITS: dict[Cause, Traits] = {
-    Cause.CRASH: Traits(Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True, hint=_LOG_HINT),
+    Cause.CRASH: Traits(Kind.PROCESS, Recovery.RESTART, unexplained=True, hint=_LOG_HINT),
     Cause.OUT_OF_MEMORY: Traits(
-        Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True,
+        Kind.PROCESS, Recovery.RESTART, unexplained=True,
         hint="killed by the kernel's OOM killer: give the group more memory, or lower its request caps",
     ),
     Cause.DEVICE_OUT_OF_MEMORY: Traits(
-        Kind.DEVICE, Recovery.RESTART, Routing.STOP, unexplained=True,
+        Kind.DEVICE, Recovery.RESTART, unexplained=True,
         hint="lower maxRunning or --mem-fraction-static; is another process on the same GPU?",
     ),
     Cause.XID: Traits(
-        Kind.DEVICE, Recovery.RESTART, Routing.STOP, own_budget=True,
+        Kind.DEVICE, Recovery.RESTART, own_budget=True,
         hint="run infctl gpu ls to see the GPU, and infctl xid explain to look up the Xid",
     ),
     Cause.DEVICE: Traits(
-        Kind.DEVICE, Recovery.NONE, Routing.STOP,
+        Kind.DEVICE, Recovery.NONE,
         hint="run infctl gpu ls for the required action; nothing starts on the GPU until then",
     ),
-    Cause.HANG: Traits(Kind.PROGRESS, Recovery.RESTART, Routing.STOP, hint=_LOG_HINT),
-    Cause.CONNECTION_CUT: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.LOWER),
-    Cause.TIMEOUT: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.LOWER),
-    Cause.OVERLOADED: Traits(Kind.DATA_PATH, Recovery.NONE, Routing.LOWER),
-    Cause.CANARY_FAILED: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.STOP),
-    Cause.SPAWN_FAILED: Traits(Kind.START, Recovery.RESTART, Routing.STOP),
+    Cause.HANG: Traits(Kind.PROGRESS, Recovery.RESTART, hint=_LOG_HINT),
+    Cause.CONNECTION_CUT: Traits(Kind.DATA_PATH, Recovery.RESTART),
+    Cause.TIMEOUT: Traits(Kind.DATA_PATH, Recovery.RESTART),
+    Cause.OVERLOADED: Traits(Kind.DATA_PATH, Recovery.NONE),
+    Cause.CANARY_FAILED: Traits(Kind.DATA_PATH, Recovery.RESTART),
+    Cause.SPAWN_FAILED: Traits(Kind.START, Recovery.RESTART),
     Cause.DAEMON_LIMIT: Traits(
-        Kind.START, Recovery.NONE, Routing.STOP,
+        Kind.START, Recovery.NONE,
         hint="check the daemon's disk space, memory, network and limit of open files; it keeps trying",
     ),
-    Cause.PORT_TAKEN: Traits(
-        Kind.START, Recovery.RESTART, Routing.STOP, hint="find its process with ss -ltnp, or change spec.port"
-    ),
+    Cause.PORT_TAKEN: Traits(Kind.START, Recovery.RESTART, hint="find its process with ss -ltnp, or change spec.port"),
     Cause.MODEL_MISSING: Traits(
-        Kind.START, Recovery.CHANGE, Routing.STOP, hint="is spec.modelPath mounted and readable on this node?"
+        Kind.START, Recovery.CHANGE, hint="is spec.modelPath mounted and readable on this node?"
     ),
     Cause.WEIGHTS_WRONG: Traits(
-        Kind.START, Recovery.CHANGE, Routing.STOP, hint="spec.revision and the files at spec.modelPath differ"
+        Kind.START, Recovery.CHANGE, hint="spec.revision and the files at spec.modelPath differ"
     ),
-    Cause.ARGUMENTS_REFUSED: Traits(Kind.START, Recovery.NEVER, Routing.STOP, hint="correct spec.engineArgs"),
+    Cause.ARGUMENTS_REFUSED: Traits(Kind.START, Recovery.NEVER, hint="correct spec.engineArgs"),
     Cause.ENGINE_TOO_OLD: Traits(
-        Kind.START, Recovery.NEVER, Routing.STOP, hint="upgrade SGLang in spec.python, then restart the group"
+        Kind.START, Recovery.NEVER, hint="upgrade SGLang in spec.python, then restart the group"
     ),
     Cause.MODEL_REFUSED: Traits(
-        Kind.START, Recovery.NEVER, Routing.STOP,
+        Kind.START, Recovery.NEVER,
         hint="check the id in spec.modelPath; a gated or private model needs a token: run infctl cluster config "
         "set node.hub.tokenFile=@FILE, or set hub.tokenFile in node.yaml",
     ),
     Cause.MODEL_TOO_LARGE: Traits(
-        Kind.START, Recovery.NEVER, Routing.STOP,
+        Kind.START, Recovery.NEVER,
         hint="free space, for example with infctl models prune, or set hub.cacheDir in node.yaml to a larger disk",
     ),
     Cause.IMAGE_UNAVAILABLE: Traits(
-        Kind.START, Recovery.RESTART, Routing.STOP,
+        Kind.START, Recovery.RESTART,
         hint="check the image's name, and that the daemon's user can pull it with podman or Docker",
     ),
     Cause.RANKS_UNSEEN: Traits(
-        Kind.START, Recovery.NEVER, Routing.STOP,
+        Kind.START, Recovery.NEVER,
         hint="spec.python must run the engine as its own child; for a container, set spec.image instead",
     ),
-    Cause.LOAD_TIMEOUT: Traits(
-        Kind.START, Recovery.RESTART, Routing.STOP, hint="is spec.restart.loadDeadlineSeconds long enough?"
-    ),
-    Cause.HOST_LOST: Traits(Kind.MEMBERSHIP, Recovery.RESTART, Routing.STOP),
-    Cause.HOST_REBOOTED: Traits(Kind.MEMBERSHIP, Recovery.NONE, Routing.STOP),
-    Cause.REFUSED: Traits(Kind.MEMBERSHIP, Recovery.RESTART, Routing.STOP),
-    Cause.SUPERSEDED: Traits(Kind.MEMBERSHIP, Recovery.RESTART, Routing.STOP),
+    Cause.LOAD_TIMEOUT: Traits(Kind.START, Recovery.RESTART, hint="is spec.restart.loadDeadlineSeconds long enough?"),
+    Cause.HOST_LOST: Traits(Kind.MEMBERSHIP, Recovery.RESTART),
+    Cause.HOST_REBOOTED: Traits(Kind.MEMBERSHIP, Recovery.NONE),
+    Cause.REFUSED: Traits(Kind.MEMBERSHIP, Recovery.RESTART),
+    Cause.SUPERSEDED: Traits(Kind.MEMBERSHIP, Recovery.RESTART),
     Cause.DRAINED: _PLANNED,
     Cause.DELETED: _PLANNED,
     Cause.MOVED: _PLANNED,
     Cause.DAEMON_STOPPED: _PLANNED,
     Cause.DAEMON_RESTARTED: _PLANNED,
     Cause.OPERATOR: _PLANNED,
-    Cause.OTHER: Traits(Kind.PROCESS, Recovery.RESTART, Routing.STOP),
+    Cause.OTHER: Traits(Kind.PROCESS, Recovery.RESTART),
 }  # fmt: skip
 
 # reasons of StartFailed and ConfigError

@@ -10,7 +10,6 @@ from infctl.domain.causes import (
     Kind,
     Precedence,
     Recovery,
-    Routing,
     argument_error,
     classify,
     explains,
@@ -118,9 +117,9 @@ def test_warnings_and_host_memory_are_no_full_gpu(text):
     assert classify(crash_with(text)) is Cause.CRASH
 
 
-def test_overload_lowers_the_weight_and_is_never_a_fault() -> None:
+def test_overload_is_never_a_fault() -> None:
     full = traits(Cause.OVERLOADED)
-    assert full.routing is Routing.LOWER and full.recovery is Recovery.NONE and not full.unexplained
+    assert full.recovery is Recovery.NONE and not full.unexplained
 
 
 def test_only_crashes_and_oom_suggest_poison() -> None:
@@ -132,7 +131,7 @@ def test_only_crashes_and_oom_suggest_poison() -> None:
 def test_planned_causes_need_no_recovery() -> None:
     for cause in Cause:
         if traits(cause).planned:
-            assert traits(cause).recovery is Recovery.NONE and traits(cause).routing is Routing.STOP
+            assert traits(cause).recovery is Recovery.NONE
 
 
 EVIDENCE = st.builds(
