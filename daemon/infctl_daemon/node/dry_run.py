@@ -21,12 +21,10 @@ from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import Generation, GroupSpec, PoolSpec
 from infctl_daemon.node.agent import NodeSettings
-from infctl_daemon.node.dry_run_members import MemberObservation, PlannedAction
+from infctl_daemon.node.dry_run_members import LocalState, MemberObservation, PlannedAction
 from infctl_daemon.node.groups.group_loop import restart_policy
-from infctl_daemon.node.launch.adopt import AdoptionFailed, check_living
 from infctl_daemon.node.launch.prepare import why_unsupported
 from infctl_daemon.node.launch.state import digest
-from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, StateFile
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.console import columns, print_error, print_out
@@ -36,7 +34,7 @@ STORE_DEADLINE = 10.0
 
 
 @dataclass(slots=True)
-class Observation:
+class Observation(LocalState):
     """The observed state. `specs` are this node's groups, `parts` its members of groups that other nodes own."""
 
     parts: MemberObservation
@@ -44,9 +42,6 @@ class Observation:
     pools: set[str] = field(default_factory=set)
     registered: dict[str, Generation] = field(default_factory=dict)
     unreadable: list[str] = field(default_factory=list)
-    recorded: dict[str, GroupState] = field(default_factory=dict)
-    alive: dict[str, int] = field(default_factory=dict)
-    lost: dict[str, AdoptionFailed] = field(default_factory=dict)
     lease: int = 0  # the node's lease, if it has one
     supervised: bool = False
 
@@ -79,7 +74,7 @@ async def _read_cluster(settings: NodeSettings) -> Observation:
     await check_releases(settings.etcd, settings.cluster, print_out)
     async with EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls) as store:
         observed = await observe(store, Keys(settings.cluster), settings.node)
-    read_state_files(observed, StateFile(settings.state_dir))
+    observed.read_local_state(StateFile(settings.state_dir))
     observed.parts.read_local_state(StateFile(settings.state_dir / "parts"))
     observed.supervised = _is_locked(settings.state_dir / "lock")
     return observed
@@ -109,29 +104,15 @@ async def observe(store: Store, keys: Keys, node: str) -> Observation:
     return observed
 
 
-def read_state_files(observed: Observation, state: StateFile) -> None:
-    """Read the state files and check which recorded processes are alive."""
-    for group in state.groups():
-        recorded = state.read(group)
-        if not recorded.unfinished:
-            continue
-        observed.recorded[group] = recorded
-        observed.alive[group] = sum(procfs.is_alive(process.ident) for process in state.leftovers(group))
-        try:
-            check_living(recorded)
-        except AdoptionFailed as failure:
-            observed.lost[group] = failure
-
-
 def plan(observed: Observation) -> list[PlannedAction]:
     """Return the planned action for each specified or recorded group. Pure."""
-    names = sorted({*observed.specs, *observed.recorded})
+    names = sorted({*observed.specs, *observed.unfinished})
     return [_plan_group(name, observed) for name in names]
 
 
 def _plan_group(name: str, observed: Observation) -> PlannedAction:
     spec = observed.specs.get(name)
-    record = observed.recorded.get(name)
+    record = observed.unfinished.get(name)
     alive = observed.alive.get(name, 0)
     if record is None:
         state = "not running"

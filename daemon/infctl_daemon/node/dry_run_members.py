@@ -23,17 +23,39 @@ class PlannedAction:
     todo: str
 
 
+@dataclass(slots=True, kw_only=True)
+class LocalState:
+    """The state files by group, and for unfinished launches the living processes and why they cannot be adopted."""
+
+    recorded: dict[str, GroupState] = field(default_factory=dict)
+    alive: dict[str, int] = field(default_factory=dict)
+    lost: dict[str, AdoptionFailed] = field(default_factory=dict)
+
+    @property
+    def unfinished(self) -> dict[str, GroupState]:
+        return {group: recorded for group, recorded in self.recorded.items() if recorded.unfinished}
+
+    def read_local_state(self, state: StateFile) -> None:
+        """Read the state files and check which recorded processes are alive."""
+        for group in state.groups():
+            recorded = self.recorded[group] = state.read(group)
+            if not recorded.unfinished:
+                continue
+            self.alive[group] = sum(procfs.is_alive(process.ident) for process in state.leftovers(group))
+            try:
+                check_living(recorded)
+            except AdoptionFailed as failure:
+                self.lost[group] = failure
+
+
 @dataclass(slots=True)
-class MemberObservation:
+class MemberObservation(LocalState):
     """The observed members. `plans` name this node as a member; `rank_keys` are pairs of launch and host."""
 
     node: str
     plans: dict[str, LaunchPlan] = field(default_factory=dict)
     rank_keys: set[tuple[str, str]] = field(default_factory=set)
     end_reasons: dict[str, str] = field(default_factory=dict)  # launch -> why
-    recorded: dict[str, GroupState] = field(default_factory=dict)
-    alive: dict[str, int] = field(default_factory=dict)
-    lost: dict[str, AdoptionFailed] = field(default_factory=dict)
 
     def take(self, parts: tuple[str, ...], value: bytes) -> None:
         """Handle one key from the store. Raises BadRecord."""
@@ -48,22 +70,9 @@ class MemberObservation:
             case ("faults", _, launch):
                 self.end_reasons[launch] = decode(FaultNotice, value).reason
 
-    def read_local_state(self, state: StateFile) -> None:
-        """Read the state files and check which recorded processes are alive."""
-        for group in state.groups():
-            recorded = self.recorded[group] = state.read(group)
-            if not recorded.unfinished:
-                continue
-            self.alive[group] = sum(procfs.is_alive(process.ident) for process in state.leftovers(group))
-            try:
-                check_living(recorded)
-            except AdoptionFailed as failure:
-                self.lost[group] = failure
-
     def plan_actions(self, *, supervised: bool) -> list[PlannedAction]:
         """Return the planned action for each planned or recorded member."""
-        unfinished = {group for group, recorded in self.recorded.items() if recorded.unfinished}
-        return [self._plan_member(group, supervised) for group in sorted({*self.plans, *unfinished})]
+        return [self._plan_member(group, supervised) for group in sorted({*self.plans, *self.unfinished})]
 
     def _plan_member(self, group: str, supervised: bool) -> PlannedAction:
         recorded = self.recorded.get(group)
