@@ -17,6 +17,7 @@ from infctl.client.ops.apply import ApplyOutcome, ApplyResult, apply_specs, fore
 from infctl.domain.errors import PartialFailure
 from infctl.store.codec import BadRecord
 from infctl.view.models import resources as resources
+from infctl.view.models.base import as_document
 
 HELP = """Show what applying YAML files would change, without writing anything.
 
@@ -90,4 +91,4 @@ def document(results: list[ApplyResult]) -> dict[str, Any]:
         )
         for applied in results
     ]
-    return resources.as_list("Diff", [resources.as_document(item) for item in items])
+    return resources.as_list("Diff", [as_document(item) for item in items])

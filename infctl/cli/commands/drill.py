@@ -39,7 +39,8 @@ from infctl.view.drill.report import DrillReportView
 from infctl.view.drill.report import report as build_report
 from infctl.view.drill.trend import trends
 from infctl.view.humanize import age
-from infctl.view.models.resources import as_document, as_list
+from infctl.view.models.base import as_document
+from infctl.view.models.resources import as_list
 from infctl.view.state import downtime
 
 HELP = """Inject a fault and verify the recovery guarantees.

@@ -25,7 +25,8 @@ from infctl.view.documents.build import Doc
 from infctl.view.explain.fault import related
 from infctl.view.gpu.timeline import led_to
 from infctl.view.kinds import Kind
-from infctl.view.models.resources import as_document, as_list
+from infctl.view.models.base import as_document
+from infctl.view.models.resources import as_list
 from infctl.view.reports.audit import HEADS, list_actions, row
 
 HELP = """Show recent events, oldest first. Events are kept for a few minutes.

@@ -17,7 +17,8 @@ from infctl.client.query.explain import check, explain_faults
 from infctl.client.query.explain import explain as explain_objects
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
-from infctl.view.models.resources import as_document, as_list
+from infctl.view.models.base import as_document
+from infctl.view.models.resources import as_list
 
 HELP = """Explain why an endpoint gets no requests, why a node starts no launches, why a stream did or did not migrate,
 or what a fault caused.

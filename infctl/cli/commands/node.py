@@ -26,7 +26,7 @@ from infctl.view.doctor.host_report import (
     rows,
     summary,
 )
-from infctl.view.models.resources import as_document
+from infctl.view.models.base import as_document
 from infctl.view.wrap import hang
 
 HELP = "Diagnose this host. Needs no cluster."

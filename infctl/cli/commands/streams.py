@@ -27,7 +27,8 @@ from infctl.view.describe.context import PageContext
 from infctl.view.documents.build import Doc, stream_view
 from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
-from infctl.view.models.resources import as_document, as_list
+from infctl.view.models.base import as_document
+from infctl.view.models.resources import as_list
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.filter import StreamFilter
 lazy from infctl.view.streams.report import page_of, report

@@ -6,7 +6,7 @@ from typing import Any
 from infctl.store.records.cluster import StreamRecord
 from infctl.view.documents.build import Doc, gpu_view, stream_view
 from infctl.view.documents.columns import group_notes
-from infctl.view.models.resources import as_document
+from infctl.view.models.base import as_document
 from infctl.view.state.gpus import Gpu
 from infctl.view.state.groups import group_phase
 from infctl.view.state.snapshot import Snapshot

@@ -4,8 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from infctl.view.models.base import View
-from infctl.view.models.resources import as_document
+from infctl.view.models.base import View, as_document
 
 # duplicated from view.models.resources, which is slow to import
 type ApiVersion = Literal["infctl/v1"]

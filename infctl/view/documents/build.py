@@ -10,6 +10,7 @@ from infctl.store.records.controller import PoolStatus, RoleStatus
 from infctl.store.records.preparation import PreparationRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
+from infctl.view.models.base import as_document
 from infctl.view.models.gpu import GpuStatusView
 from infctl.view.models.resources import ConditionView, FaultView, HostPartView, StandbyView
 from infctl.view.models.specs import group_spec, pool_spec
@@ -29,7 +30,7 @@ Doc = dict[str, Any]
 
 def documents(snapshot: Snapshot, kind: Kind) -> list[Doc]:
     """Return all objects of a kind, sorted by name (events by time)."""
-    return [m.as_document(view) for view in _BUILDERS[kind](snapshot)]
+    return [as_document(view) for view in _BUILDERS[kind](snapshot)]
 
 
 def _meta(name: str, created: str | None = None) -> m.Metadata:

@@ -13,8 +13,8 @@ import msgspec
 from infctl import __version__
 from infctl.domain.redaction import Redactor
 from infctl.store.gateway_workers import merge_workers
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.models.specs import group_spec, pool_spec
 from infctl.view.redact import redacted
 from infctl.view.state.gpus import gpus_of

@@ -5,8 +5,8 @@ from typing import Any
 
 from infctl.domain.drill.model import Drill
 from infctl.view.drill.report import DrillReportView
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document, as_list
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_list
 
 
 class DrillKindSpecView(View, frozen=True, kw_only=True):

@@ -7,8 +7,7 @@ import msgspec
 from infctl.domain.gpu.kernel.line import KernelLine
 from infctl.domain.gpu.xid.decode import Catalogue
 from infctl.domain.gpu.xid.meaning import XidMeaning
-from infctl.view.models.base import View
-from infctl.view.models.resources import as_document
+from infctl.view.models.base import View, as_document
 
 # duplicated from view.models.resources, which is slow to import
 type ApiVersion = Literal["infctl/v1"]

@@ -6,8 +6,6 @@ is always present, null if unknown. Fields are never removed.
 
 from typing import Any, Literal
 
-import msgspec
-
 from infctl.view.kinds import Kind
 from infctl.view.models.base import View
 from infctl.view.models.gpu import FindingView, GpuStatusView, NodeGpuView
@@ -52,12 +50,6 @@ class HostPartView(View, frozen=True, kw_only=True):
 
 type ApiVersion = Literal["infctl/v1"]
 API_VERSION: ApiVersion = "infctl/v1"
-
-
-def as_document(view: View) -> dict[str, Any]:
-    """Convert a view to plain data, with `apiVersion` as the first key."""
-    fields: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def as_list(kind: str, items: list[dict[str, Any]], revision: int | None = None) -> dict[str, Any]:

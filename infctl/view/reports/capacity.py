@@ -17,8 +17,8 @@ from infctl.store.records.gateways import LaunchLoad
 from infctl.view.describe.context import TERMINAL
 from infctl.view.documents.build import Doc
 from infctl.view.documents.columns import Column
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.kv_use import list_readers
 from infctl.view.state.labels import nodes_with

@@ -6,8 +6,8 @@ from typing import Any
 from infctl.view.describe.context import count
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration, size
-from infctl.view.models.base import View
-from infctl.view.models.resources import ApiVersion, Metadata, as_document, as_list
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import ApiVersion, Metadata, as_list
 from infctl.view.models.specs import KvStoreSpecView
 from infctl.view.tones import Tone
 

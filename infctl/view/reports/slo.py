@@ -12,8 +12,8 @@ from infctl.view.documents.build import Doc
 from infctl.view.documents.columns import Column
 from infctl.view.explain.bystanders import BystandersView, bystander_views
 from infctl.view.humanize import age, duration
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 
 MAX_FAULTS = 10  # faults in a table
 

@@ -7,8 +7,8 @@ from typing import Any
 from infctl.domain.tools.execution import State
 from infctl.store.records.tools import ToolData, ToolEntry
 from infctl.view.describe.page import Page
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document, as_list
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_list
 from infctl.view.tones import Tone
 
 _MEANING = {

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from infctl.domain.operations.bulk import Outcome
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document, as_list
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_list
 
 
 class StreamOutcomeStatusView(View, frozen=True, kw_only=True):

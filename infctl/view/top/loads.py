@@ -13,8 +13,8 @@ from infctl.store.records.key_usage import KeyUsage
 from infctl.store.stamp import text_of
 from infctl.view.documents.build import Doc
 from infctl.view.gpu.sample import LiveGpus, format_clock_reasons
-from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, as_document
+from infctl.view.models.base import View, as_document
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.gpus import every_gpu
 from infctl.view.state.groups import group_phase

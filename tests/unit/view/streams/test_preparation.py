@@ -15,7 +15,7 @@ from infctl.view.documents.columns import rows
 from infctl.view.explain.pages import endpoint
 from infctl.view.explain.stream import stream as explain_stream
 from infctl.view.kinds import Kind
-from infctl.view.models.resources import as_document
+from infctl.view.models.base import as_document
 from infctl.view.streams.gateway_models import StreamInfo
 from infctl.view.streams.report import page_of, report
 from tests.unit.view.snapshots import NOW, K, put, serving_snapshot, stream
