@@ -1,5 +1,6 @@
 """Options shared by several commands."""
 
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
 
@@ -20,23 +21,15 @@ class Output(StrEnum):
     NAME = "name"
 
 
+@dataclass
 class ClusterFlags:
     """The options that select a cluster. `tree.leaf` adds them to each command that takes `cluster_flags`."""
 
-    def __init__(
-        self,
-        endpoints: Annotated[
-            str,
-            typer.Option("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints; overrides INFCTL_ENDPOINTS."),
-        ] = "",
-        context: Annotated[
-            str, typer.Option("--context", metavar="NAME", help="Context from config.toml to use.")
-        ] = "",
-        cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="Cluster name in etcd.")] = "",
-    ) -> None:
-        self.endpoints = endpoints
-        self.context = context
-        self.cluster = cluster
+    endpoints: Annotated[
+        str, typer.Option("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints; overrides INFCTL_ENDPOINTS.")
+    ] = ""
+    context: Annotated[str, typer.Option("--context", metavar="NAME", help="Context from config.toml to use.")] = ""
+    cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="Cluster name in etcd.")] = ""
 
     def resolve(self) -> ClusterTarget:
         """Find the cluster. Raises UsageError or ConfigError."""

@@ -122,17 +122,13 @@ class SystemdUnit:
 
     def __init__(self, unit: str, main: ProcessId, cgroup: Path | None) -> None:
         self._unit = unit
-        self._main = main
+        self.main = main
         self._cgroup = cgroup
         self._was_oom_killed = False
 
     @property
     def name(self) -> str:
         return f"{PREFIX}{self._unit}"
-
-    @property
-    def main(self) -> ProcessId:
-        return self._main
 
     def pids(self) -> frozenset[int] | None:
         return cgroupfs.pids(self._cgroup) if self._cgroup else frozenset()
@@ -151,7 +147,7 @@ class SystemdUnit:
         for _ in range(20):
             properties = await show(self._unit)
             self._was_oom_killed |= properties.get("Result") == "oom-kill"
-            if (status := status_of(properties)) != UNKNOWN or procfs.is_alive(self._main):
+            if (status := status_of(properties)) != UNKNOWN or procfs.is_alive(self.main):
                 break
             await asyncio.sleep(0.05)  # it has just exited, and systemd has not reaped it yet
         return status

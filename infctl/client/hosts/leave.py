@@ -76,13 +76,11 @@ async def _read_cluster(state: HostState) -> tuple[list[Identity], Snapshot]:
     store = EtcdStore(state.cluster.endpoints, tls=tls_files("control" if state.is_control else "daemon"))
     keys = Keys(state.cluster.name)
     try:
-        async with asyncio.timeout(_READ_SECONDS):
+        async with store, asyncio.timeout(_READ_SECONDS):
             identities = await list_identities(store, keys)
             snapshot = await read_prefixes(store, keys, ("nodes", *downtime.PREFIXES))
     except TimeoutError:
         raise NodeUnreachable("etcd does not answer") from None
-    finally:
-        await store.close()
     return [host for host in identities if host.kind in HOST_KINDS and host.name != state.name], snapshot
 
 

@@ -1,6 +1,7 @@
 """Incrementally updated rows for streams and GPUs, of which thousands can change per second."""
 
 from collections.abc import Iterable, Iterator
+from itertools import batched
 
 from infctl.view.dashboard.row import GpuRow, Row, StreamRow
 from infctl.view.state.gpus import gpus_of
@@ -33,9 +34,8 @@ class StreamRows:
         names = {parts[1] for parts in own_keys if len(parts) > 1}
         if ("streams",) in own_keys:  # the whole prefix was listed again
             names = {*snapshot.streams, *self._rows}
-        pending = list(names)
-        for first in range(0, len(pending), BATCH_SIZE):
-            updated = [self._update(snapshot, name) for name in pending[first : first + BATCH_SIZE]]
+        for batch in batched(names, BATCH_SIZE, strict=False):
+            updated = [self._update(snapshot, name) for name in batch]
             yield any(updated)
 
     def _update(self, snapshot: Snapshot, name: str) -> bool:
@@ -75,9 +75,8 @@ class GpuRows:
         nodes = {parts[1] for parts in own_keys if len(parts) > 1}
         if ("nodes",) in own_keys:
             nodes = {*snapshot.node_status, *self._rows}
-        pending = list(nodes)
-        for first in range(0, len(pending), BATCH_SIZE // GPUS_PER_NODE):
-            updated = [self._update(snapshot, node) for node in pending[first : first + BATCH_SIZE // GPUS_PER_NODE]]
+        for batch in batched(nodes, BATCH_SIZE // GPUS_PER_NODE, strict=False):
+            updated = [self._update(snapshot, node) for node in batch]
             yield any(updated)
 
     def _update(self, snapshot: Snapshot, node: str) -> bool:

@@ -7,6 +7,7 @@ affect are rebuilt; if that set is unknown, all documents of the kind are.
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import batched
 from typing import Any
 
 from infctl.store.gateway_workers import group_workers
@@ -97,11 +98,9 @@ class DocumentTracker:
                 batch_size = 0  # no field of the snapshot lists them
             names.update(name for name, _ in self._reported)
             self._record_hosts(snapshot)
-        pending = sorted(names)
         batch_size = batch_size or max(1, len(names))
         keys = self._make_key_lookup()
-        for first in range(0, len(pending), batch_size):
-            batch = pending[first : first + batch_size]
+        for batch in batched(sorted(names), batch_size, strict=False):
             old = {
                 key: document
                 for name in batch
