@@ -32,6 +32,7 @@ from infctl.store.gateway_workers import group_workers
 from infctl.store.intent_timer import START_WITHIN
 from infctl.store.keys import Keys
 from infctl.store.records.intents import DrainProgress, IntentStatus
+from infctl.view.describe.context import count
 from infctl.view.humanize import clock, duration
 from infctl.view.state.intents import is_over
 
@@ -79,10 +80,7 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
     def time_after(seconds: float) -> str:
         return (now + timedelta(seconds=seconds)).strftime("%H:%M:%S")
 
-    io.err(
-        f"{verb} {plan.target}: {_format_count(len(plan.groups), 'group')}, "
-        f"{_format_count(plan.streams, 'stream')} in flight"
-    )
+    io.err(f"{verb} {plan.target}: {count(len(plan.groups), 'group')}, {count(plan.streams, 'stream')} in flight")
     replaced = {group.name for group in plan.groups if group.replaced and verb == "drain"}
     if later:
         io.err("  starts when the group before it is ready again")
@@ -99,7 +97,7 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         waits = f"; waits for {group.waits.rule}: {group.waits.why}" if group.waits and not at_once else ""
         if group.name in replaced:
             waits += f"; {REPLACE_FIRST.why}"
-        streams = f", {_format_count(group.streams, 'stream')}" if group.serves else ""
+        streams = f", {count(group.streams, 'stream')}" if group.serves else ""
         owner = f" on node/{group.node}" if owners - {plan.executors[0]} else ""
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")
         if group.forecast and not at_once and not later:
@@ -117,7 +115,7 @@ def warn_blocked(plans: Iterable[DrainPlan]) -> None:
 
 def show_gateway_plan(target: str, deadline: float, requests: int, ready_gateways: int) -> None:
     """`ready_gateways` counts the gateways that stay ready."""
-    io.err(f"drain {target}: {_format_count(requests, 'request')} in flight")
+    io.err(f"drain {target}: {count(requests, 'request')} in flight")
     io.err(f"  /ready fails now; what still arrives is served, and nothing is cut (deadline: {duration(deadline)})")
     if not ready_gateways:
         io.err("  warning: no other gateway is ready, so a load balancer has nowhere to send requests")
@@ -273,7 +271,7 @@ def _format_progress(progress: DrainProgress) -> str:
     now = datetime.now().astimezone()
     if progress.outcome:
         return f"group/{progress.group}: {progress.outcome}{f' ({progress.message})' if progress.message else ''}"
-    streams = _format_count(progress.streams, "stream")
+    streams = count(progress.streams, "stream")
     if progress.streams and progress.oldest_at_ms:
         oldest = max(0.0, time.time() - progress.oldest_at_ms / 1000.0)
         streams += f" left (oldest {duration(oldest)}, {progress.tokens} tokens)"
@@ -315,11 +313,7 @@ def _print_outcome(target: str, verb: str, status: IntentResult) -> None:
     if status.cut:
         io.flush()
         raise PartialFailure(
-            f"{_format_count(status.cut, 'stream')} {'was' if status.cut == 1 else 'were'} cut off",
+            f"{count(status.cut, 'stream')} {'was' if status.cut == 1 else 'were'} cut off",
             reason="StreamsCut",
             hint="use a longer --deadline, or keep another group of the pool ready to take the streams",
         )
-
-
-def _format_count(count: int, noun: str) -> str:
-    return f"{count or 'no'} {noun}{'' if count == 1 else 's'}"

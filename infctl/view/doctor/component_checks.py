@@ -16,11 +16,9 @@ from infctl.view.state.snapshot import Snapshot
 
 def check_nodes(snapshot: Snapshot, refusing: Sequence[str]) -> list[Check]:
     """`refusing` are the nodes that still have a lease, but whose daemon's port refuses connections."""
-    checks = []
     hint = "check the host, its path to etcd, and systemctl status infctl-noded there"
     lost = sorted({*snapshot.node_status, *list_groups_by_node(snapshot)} - snapshot.node_leases.keys())
-    for node in lost:
-        checks.append(Check("nodes", "warn", f"node/{node} is not responding: it has no lease", hint))
+    checks = [Check("nodes", "warn", f"node/{node} is not responding: it has no lease", hint) for node in lost]
     for node in refusing:
         message = f"node/{node} is not responding: {snapshot.node_leases[node].address} refuses connections"
         checks.append(Check("nodes", "warn", message, hint))
