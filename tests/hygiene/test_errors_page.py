@@ -52,7 +52,7 @@ def reasons() -> dict[str, set[int]]:
     for kind in error_types.values():
         exit_codes[kind.reason].add(kind.exit_code)
     for _, name, call in calls():
-        if name in error_types or name == "kind":
+        if name in error_types or name in ("kind", "until"):
             for word in keyword_strings(call, "reason"):
                 if REASON.fullmatch(word):
                     exit_codes[word] |= {error_types[name].exit_code} if name in error_types else set()

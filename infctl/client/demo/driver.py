@@ -137,7 +137,7 @@ class Demo:
                 finally:
                     traffic.cancel()
                     await asyncio.gather(traffic, return_exceptions=True)
-                await witness.until(self._judged, self.options.stream_deadline, "no verdict", "NoVerdict")
+                await witness.until(self._judged, self.options.stream_deadline, "no verdict", reason="NoVerdict")
             observations.after = await self._wait_for_relaunch(store, cluster, record.group, before, injected)
             observations.dispatched = await fetch_dispatches(addresses.admin)
         except TimeoutError:
