@@ -37,7 +37,7 @@ from tests.simulation.fleets import MODEL, Control, Fleet, Infctl
 from tests.simulation.scenario import REFERENCE_COSTS, Outcome, Scenario, run_scenario
 
 ROUTER = "sglang-router"
-SMALL_CACHE = 250_000  # 16 contexts fill 70 % of it
+SMALL_CACHE = 250_000  # 16 contexts fill about 70 % of it
 WARM_UP_SECONDS = 70.0  # the first steps of all agents take half of it
 WINDOW_SECONDS = 20.0  # of a rate; about three steps of each agent
 SHORT_LOAD_SECONDS = 20.0  # where the time of a load makes no difference
