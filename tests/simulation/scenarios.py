@@ -11,6 +11,8 @@ from tests.simulation.verdicts import POISON, VERDICT_SCENARIOS
 
 LONG_WARM_UP = 20.0  # seconds; the first steps of all agents must be over before the fault, also on one replica
 LONG_ANSWERS = Agents(9, context_tokens=700, output_tokens=600)
+# SGLang decodes one step between two slices. The eight that otherwise save CPU would leave a move's target mostly idle.
+SINGLE_STEPS = ("--sim-steps-per-turn", "1")
 
 
 async def _kill_two(fleet: Fleet) -> None:
@@ -39,22 +41,19 @@ async def _kill_with_wrong_clocks(fleet: Fleet) -> None:
 
 
 SCENARIOS = {
-    "kill": Scenario(lambda fleet: fleet.kill_engine(0)),
-    "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60), has_first_load=True),
-    # SGLang decodes one step between two slices. Eight in a turn would leave a stalled stream's target mostly idle.
-    "cut-off": Scenario(
-        lambda fleet: fleet.cut_engine(0, 40), engine_args=("--sim-steps-per-turn", "1"), can_be_real=False
-    ),
+    "kill": Scenario(lambda fleet: fleet.kill_engine(0), engine_args=SINGLE_STEPS),
+    "freeze": Scenario(lambda fleet: fleet.freeze_engine(0, 60), engine_args=SINGLE_STEPS, has_first_load=True),
+    "cut-off": Scenario(lambda fleet: fleet.cut_engine(0, 40), engine_args=SINGLE_STEPS, can_be_real=False),
     "kill-gateway": Scenario(lambda fleet: fleet.kill_gateway()),
     "kill-daemon": Scenario(
         lambda fleet: fleet.kill_daemon(0, 55), replicas=1, warm_up_seconds=LONG_WARM_UP, seconds=60
     ),
     "kill-one-daemon": Scenario(lambda fleet: fleet.kill_daemon(0, 90), agents=Agents(2), seconds=100),
-    "hung-store": Scenario(_kill_engine_without_store),
-    "lost-history": Scenario(_forget_a_relaunch, can_be_real=False),
-    "wrong-clocks": Scenario(_kill_with_wrong_clocks, can_be_real=False),
+    "hung-store": Scenario(_kill_engine_without_store, engine_args=SINGLE_STEPS),
+    "lost-history": Scenario(_forget_a_relaunch, engine_args=SINGLE_STEPS, can_be_real=False),
+    "wrong-clocks": Scenario(_kill_with_wrong_clocks, engine_args=SINGLE_STEPS, can_be_real=False),
     "two-kills": Scenario(_kill_two, replicas=3, agents=LONG_ANSWERS),
-    "poison": Scenario(_send_poison_once, engine_args=("--sim-poison-token", str(POISON))),
+    "poison": Scenario(_send_poison_once, engine_args=(*SINGLE_STEPS, "--sim-poison-token", str(POISON))),
     "restart": Scenario(lambda fleet: fleet.restart_engine(0), agents=Agents(16), warm_up_seconds=35),
     "too-many-agents": Scenario(
         lambda fleet: asyncio.sleep(0),

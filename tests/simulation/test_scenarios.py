@@ -20,8 +20,8 @@ from tests.simulation.scenarios import SCENARIOS
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(2400)]
 
 NOISE = 0.9  # of the control's requests; the end of a run cuts off up to one step of each agent
-MAX_SLICING_COST = 2.0  # on the time of a prefill, for the decode steps between its slices
 MAX_HARM = 0.03  # of the throughput
+OTHER_FAULTS = ("cut-off", "kill-daemon", "two-kills", "hung-store", "lost-history", "wrong-clocks", "poison")
 
 
 def mark_long(*names):
@@ -35,25 +35,13 @@ def compare(name, folder):
     return infctl, control
 
 
-def compare_without_errors(name, folder):
-    infctl, control = compare(name, folder)
+@pytest.mark.parametrize("name", ["kill", "freeze", *mark_long(*OTHER_FAULTS)])
+def test_clients_notice_no_error(tmp_path, name):
+    infctl, control = compare(name, tmp_path)
     assert (infctl.problems, infctl.errors) == ([], {})
     assert have_same_answers(infctl, control)
     assert infctl.completed >= NOISE * control.completed > 0
-    return infctl, control
-
-
-@pytest.mark.parametrize("name", ["freeze", *mark_long("cut-off", "kill-daemon", "two-kills")])
-def test_clients_notice_no_error(tmp_path, name):
-    infctl, control = compare_without_errors(name, tmp_path)
     assert infctl.longest_pause <= control.longest_pause + 1
-
-
-@pytest.mark.parametrize("name", ["kill", *mark_long("hung-store", "lost-history", "wrong-clocks", "poison")])
-def test_crash_under_long_contexts_costs_only_a_pause(tmp_path, name):
-    """An accepted loss: infctl prefills the lost contexts in slices, so that other streams go on meanwhile."""
-    infctl, control = compare_without_errors(name, tmp_path)
-    assert infctl.longest_pause <= MAX_SLICING_COST * control.longest_pause
 
 
 def test_clients_of_a_killed_gateway_come_back(tmp_path):
