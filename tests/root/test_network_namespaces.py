@@ -130,8 +130,10 @@ def test_power_loss_is_silent_and_kills_processes(three_hosts: Hosts) -> None:
 
 def test_sweep_removes_only_namespaces_of_dead_runs(three_hosts: Hosts) -> None:
     script = (
-        "import sys, time; from tests.support.network.hosts import Hosts; made = Hosts('a'); made.open();"
-        "p = made.a.popen(['sleep', '600']); print(made.router, made.a.namespace, p.pid, flush=True); time.sleep(600)"
+        "import subprocess, time; from tests.support.network.hosts import Hosts; made = Hosts('a'); made.open();"
+        "p = made.a.popen(['sh', '-c', 'echo; exec sleep 600'], stdout=subprocess.PIPE);"
+        "p.stdout.readline();"  # only then is it in the namespace
+        "print(made.router, made.a.namespace, p.pid, flush=True); time.sleep(600)"
     )
     env = {**os.environ, "PYTHONPATH": f"{PROJECT}:{PROJECT / 'daemon'}"}
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, env=env, text=True) as run:
