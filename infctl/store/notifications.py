@@ -5,7 +5,7 @@ controller's leader repeats it for writers that do not, such as etcdctl. A notif
 too many does no harm.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -15,7 +15,8 @@ from infctl.store.keys import Keys
 from infctl.store.records.cluster import GroupSpec
 from infctl.store.records.intents import Intent
 
-MAX_NODES = 100  # etcd allows 128 operations in a transaction; the leader notifies any further nodes
+MAX_OPERATIONS = 128  # in a transaction, by etcd's default
+MAX_NODES = 100  # leaves room for the writes themselves; the leader notifies any further nodes
 
 
 class Notification(Record, frozen=True, kw_only=True):
@@ -36,7 +37,8 @@ def notify_hosts(keys: Keys, spec: GroupSpec) -> list[Put]:
     return notify(keys, (host.node for host in spec.placement), groups=[spec.name])
 
 
-async def put_intent(store: Store, keys: Keys, intent: Intent, executors: Iterable[str]) -> int:
-    """Write an intent and notify the nodes that execute it. Return the revision. Raises StoreError."""
-    ops = [Put(keys.intent(intent.intent), encode(intent)), *notify(keys, executors, intents=[intent.intent])]
-    return (await store.txn([], ops)).revision
+async def put_intents(store: Store, keys: Keys, intents: Sequence[Intent], executors: Iterable[str]) -> int:
+    """Write up to `MAX_OPERATIONS` intents at once, and notify their nodes. Return the revision. Raises StoreError."""
+    puts = [Put(keys.intent(intent.intent), encode(intent)) for intent in intents]
+    notifications = notify(keys, executors, intents=[intent.intent for intent in intents])
+    return (await store.txn([], [*puts, *notifications][:MAX_OPERATIONS])).revision

@@ -20,7 +20,7 @@ from infctl.client.diagnose.quorum import forecast_quorum
 from infctl.client.ops.drain_plan import forecast_drains, make_plan, read_for_plans
 from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
 from infctl.client.ops.host_gateway import drain_host_gateway, gateway_of, plan_host_gateway
-from infctl.client.ops.intents import WrittenIntent, find_open, write_intent
+from infctl.client.ops.intents import WrittenIntent, find_open, write_intents
 from infctl.domain.errors import InfctlError, NotFound
 from infctl.domain.model import Limits
 from infctl.domain.operations.intents import IntentKind
@@ -174,21 +174,21 @@ async def _drain(
         reason = confirm_change(
             f"Drain {', '.join(targets)}?", Risk.MEDIUM, confirmation_word(targets), confirm_flags, cluster_target
         )
-        drains: list[WrittenIntent] = []
+        parameters = {
+            target: {"deadline_s": plan.schedule.kill, "below_min": below_min, "launches": plan.launches}
+            for target, plan in plans.items()
+        }
+        drains = await write_intents(store, keys, IntentKind.DRAIN, parameters, reason=reason)
         host_drains: dict[str, WrittenIntent] = {}
 
         async def request_drain(target: str) -> None:
             if target in gateways:
                 written = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, gateway_deadline)
+                drains.append(written)
             else:
-                plan = plans[target]
-                parameters = {"deadline_s": plan.schedule.kill, "below_min": below_min, "launches": plan.launches}
-                written = await write_intent(
-                    store, keys, IntentKind.DRAIN, target, reason=reason, parameters=parameters
-                )
-            drains.append(written)
+                written = next(each for each in drains if each.intent.target == target)
             if not wait:
-                io.out(f"{target} drain requested (intent {drains[-1].intent.intent})")
+                io.out(f"{target} drain requested (intent {written.intent.intent})")
             if target in host_gateways and not host_gateways[target].left_alone:
                 match await drain_host_gateway(store, keys, target, targets, reason, gateway_deadline):
                     case str(why):

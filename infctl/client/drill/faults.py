@@ -27,7 +27,7 @@ from infctl.ports.store import Store
 from infctl.store.codec import decode
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
-from infctl.store.notifications import put_intent
+from infctl.store.notifications import put_intents
 from infctl.store.records.cluster import Generation
 from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
@@ -181,7 +181,7 @@ async def inject_by_daemon(store: Store, keys: Keys, order: DaemonFault, reason:
         parameters=order.parameters(),
     )
     intent = await with_timer(store, intent, BEGIN_S)
-    revision = await put_intent(store, keys, intent, [order.node])
+    revision = await put_intents(store, keys, [intent], [order.node])
     reverted = asyncio.ensure_future(
         _wait_until_reverted(store, keys, WrittenIntent(intent, (order.node,), revision), order.seconds)
     )

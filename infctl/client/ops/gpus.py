@@ -13,7 +13,7 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
-from infctl.store.notifications import put_intent
+from infctl.store.notifications import put_intents
 from infctl.store.records.intents import Intent
 from infctl.store.stamp import intent_id, now_text
 from infctl.view.gpu.sample import LiveGpu, LiveGpus
@@ -61,4 +61,4 @@ async def write_clear(
         parameters={"pci": gpu.record.pci, "finding": finding},
     )
     intent = await with_timer(store, intent)
-    return WrittenIntent(intent, (gpu.node,), await put_intent(store, keys, intent, [gpu.node]))
+    return WrittenIntent(intent, (gpu.node,), await put_intents(store, keys, [intent], [gpu.node]))

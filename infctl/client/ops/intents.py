@@ -6,9 +6,10 @@ the generation that the operator saw and a deadline for starting it.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -25,7 +26,7 @@ from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
 from infctl.store.fence import BY_INFCTL
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
-from infctl.store.notifications import put_intent
+from infctl.store.notifications import MAX_OPERATIONS, put_intents
 from infctl.store.records.cluster import EventRecord, Generation, GroupSpec, NodeSpec
 from infctl.store.records.intents import Intent, IntentStatus
 from infctl.store.stamp import event_id, intent_id, now_text
@@ -49,6 +50,31 @@ async def write_intent(
     store: Store, keys: Keys, kind: IntentKind, target: str, *, reason: str = "", parameters: dict[str, Any]
 ) -> WrittenIntent:
     """Write an intent for `group/x` or `node/n`. Raises NotFound or StoreError."""
+    (written,) = await write_intents(store, keys, kind, {target: parameters}, reason=reason)
+    return written
+
+
+async def write_intents(
+    store: Store, keys: Keys, kind: IntentKind, parameters: Mapping[str, dict[str, Any]], *, reason: str
+) -> list[WrittenIntent]:
+    """Write an intent for each target in `parameters`. Raises NotFound or StoreError.
+
+    They share a transaction, or the controller could replace the first target's groups on the second.
+    """
+    written = []
+    for targets in batched(parameters, MAX_OPERATIONS, strict=False):
+        built = [await _build_intent(store, keys, kind, target, reason, parameters[target]) for target in targets]
+        all_nodes = [node for _, nodes in built for node in nodes]
+        with uncertain_write(f"the {kind} of {', '.join(targets)} may have started", f"infctl describe {targets[0]}"):
+            revision = await put_intents(store, keys, [intent for intent, _ in built], all_nodes)
+        written += [WrittenIntent(intent, tuple(nodes), revision) for intent, nodes in built]
+    return written
+
+
+async def _build_intent(
+    store: Store, keys: Keys, kind: IntentKind, target: str, reason: str, parameters: dict[str, Any]
+) -> tuple[Intent, list[str]]:
+    """Return the intent, and the nodes that execute it."""
     target_kind, _, name = target.partition("/")
     generation = 0
     nodes = [name]
@@ -73,10 +99,7 @@ async def write_intent(
         executors=nodes if target_kind == "node" else [],
         parameters=parameters,
     )
-    intent = await with_timer(store, intent)
-    with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
-        revision = await put_intent(store, keys, intent, nodes)
-    return WrittenIntent(intent, tuple(nodes), revision)
+    return await with_timer(store, intent), nodes
 
 
 async def _check_node(store: Store, keys: Keys, name: str) -> None:
