@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 
 DOCS = Path(__file__).parents[3] / "docs"
 SIM = ("--sim-decode-seconds", "0.03")  # each step costs CPU, so few slow ones fill the time
-TOKENS = 300  # nine seconds: what is to happen in mid-stream does so on a machine that stood still, too
+TOKENS = 300  # nine seconds: long enough for a fault to hit in mid-stream, even on a busy machine
 ENDLESS = 4000  # it runs for longer than any lease
 RESUME = {"x-infctl-resume": "on"}
 CONFIG = """\

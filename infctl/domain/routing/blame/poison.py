@@ -135,12 +135,12 @@ def judge[Stream](evidence: Evidence[Stream], crash: Crash[Stream], now: float) 
     starting_by_crash = {**evidence.starting, crash.launch: starting}
     previous_crashes = [history.previous_crash for history in refused.values()]
     starting_before = starting_by_crash.get(previous_crashes[0], 0) if refused else 0
-    kept = {
+    digests_still_blamed = {
         digest
         for digest, history in evidence.histories.items()
         if digest in refused or _may_be_poison_too(history, crash.launch, explained, starting_before)
     }
-    verdicts = clear(evidence, explained, kept)
+    verdicts = clear(evidence, explained, digests_still_blamed)
     streams = {**dict.fromkeys(crash.likely_causes, StreamBlame()), **evidence.streams, **verdicts.streams}
 
     # A stream that has failed already has lost both engines of a pair, and the first crash may have caused the second.
