@@ -15,6 +15,7 @@ MODULES = {
     "kv_read": "bench.engine.kv_read",
     "kv_store": "bench.engine.kv_store",
     "metrics": "bench.gateway.metrics",
+    "mixes": "bench.recovery.mixes",
     "moves": "bench.recovery.moves",
     "noded": "bench.node.noded",
     "oversized": "bench.gateway.oversized",

@@ -49,6 +49,7 @@ BENCHMARKS = (
     "wake_up",
     "conversations",
     "stored_contexts",
+    "mixes",
 )
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late

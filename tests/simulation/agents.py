@@ -16,7 +16,7 @@ from tests.soak.timeline import Span
 # Of a new conversation's tokens, the system prompt and the tools that all agents have. Above the control's
 # `CACHE_THRESHOLD`, it would send all new conversations to one engine, which would flatter infctl.
 SHARED_SHARE = 1 / 6
-_WORDS = range(300, 600)  # token ids
+WORDS = range(300, 600)  # token ids
 _JSON = {"content-type": "application/json"}
 _encode = msgspec.json.Encoder().encode
 
@@ -37,6 +37,8 @@ class Agents:
     timeout: float = 120.0
     retry_seconds: float = 1.0
     mean_steps: int = 20
+    is_streamed: bool = True
+    api_key: str = ""
 
 
 @dataclass
@@ -57,6 +59,12 @@ class Step:
         """Only an engine with the fault `wrong_token`, in its mode `flat`, generates token 0."""
         return 0 in self.output
 
+    def receive(self, answer: dict, prompt_tokens: int) -> None:
+        if len(answer["output_ids"]) > len(self.output):
+            self.output = answer["output_ids"]
+            self.progress.append(time.monotonic())
+            self.cached_share = answer["meta_info"]["cached_tokens"] / prompt_tokens
+
     def list_pauses(self, end: float) -> list[Span]:
         times = self.progress if self.is_complete else [*self.progress, end]
         return list(map(Span, times, times[1:], strict=False))
@@ -65,15 +73,19 @@ class Step:
 async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents: Agents, step: Step) -> str:
     """Try the step once. Return its error, or ""."""
     sampling = {"temperature": 0, "max_new_tokens": agents.output_tokens, "ignore_eos": True}
-    body = {"input_ids": prompt, "sampling_params": sampling, "stream": True}
+    body = {"input_ids": prompt, "sampling_params": sampling, "stream": agents.is_streamed}
+    headers = _JSON | ({"authorization": f"Bearer {agents.api_key}"} if agents.api_key else {})
     reader = Reader()
     try:
         async with (
             asyncio.timeout(agents.timeout) as silence,
-            http.post(f"{url}/generate", data=_encode(body), headers=_JSON) as response,
+            http.post(f"{url}/generate", data=_encode(body), headers=headers) as response,
         ):
             if not response.ok:
                 return str(response.status)
+            if not agents.is_streamed:
+                step.receive(await response.json(), len(prompt))
+                return "" if len(step.output) == agents.output_tokens else "aborted"
             async for data in response.content.iter_any():
                 for event in reader.feed(data):
                     silence.reschedule(time.monotonic() + agents.timeout)
@@ -81,10 +93,7 @@ async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents:
                         return "" if len(step.output) == agents.output_tokens else "aborted"
                     if "error" in event.body:
                         return str(event.body["error"]["code"])
-                    if len(event.body["output_ids"]) > len(step.output):
-                        step.output = event.body["output_ids"]
-                        step.progress.append(time.monotonic())
-                        step.cached_share = event.body["meta_info"]["cached_tokens"] / len(prompt)
+                    step.receive(event.body, len(prompt))
     except TimeoutError:
         return "timeout"
     except aiohttp.ClientError:
@@ -97,11 +106,11 @@ async def run_agent(
 ) -> None:
     """Append each step to `steps` as it begins. The steps go to the gateways in turn."""
     rng = random.Random(number)
-    system_prompt = random.Random("shared").choices(_WORDS, k=int(SHARED_SHARE * agents.context_tokens))
+    system_prompt = random.Random("shared").choices(WORDS, k=int(SHARED_SHARE * agents.context_tokens))
     is_first = True
     for turn in itertools.count(number):
         if is_first:
-            context = system_prompt + rng.choices(_WORDS, k=agents.context_tokens - len(system_prompt))
+            context = system_prompt + rng.choices(WORDS, k=agents.context_tokens - len(system_prompt))
         await asyncio.sleep(rng.uniform(0, 2 * agents.tool_seconds))
         step = Step(number, prompt_tokens=len(context), is_first=is_first)
         steps.append(step)
@@ -109,5 +118,5 @@ async def run_agent(
             step.errors.append(error)
             await asyncio.sleep(agents.retry_seconds)
         step.is_complete = True
-        context += step.output + rng.choices(_WORDS, k=agents.tool_tokens)
+        context += step.output + rng.choices(WORDS, k=agents.tool_tokens)
         is_first = rng.random() < 1 / agents.mean_steps

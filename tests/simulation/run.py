@@ -31,7 +31,7 @@ _TIMELINE_EVENTS = ("launch.claimed", "launch.failed", "endpoint.", "group.", "p
 
 
 @contextlib.contextmanager
-def _use_folder(name: str) -> Iterator[Path]:
+def use_folder(name: str) -> Iterator[Path]:
     """Paths decide ports and hashes, so a run has the same folder each time. Wait if another one is using it."""
     folder = cache_home() / "simulation" / name
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -40,6 +40,12 @@ def _use_folder(name: str) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
         yield folder
+
+
+def fix_hash_seed() -> None:
+    """Start this program again if Python's hashes are random, because they order the sets of strings."""
+    if sys.flags.hash_randomization:
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
 
 
 def _run_random_faults(folder: Path, seed: int) -> tuple[list[str], str]:
@@ -63,7 +69,7 @@ def _read_timeline(folder: Path) -> list[str]:
 
 def run_seed(seed: int, *, is_quiet: bool = False) -> tuple[bool, str]:
     """Return whether the run has passed, and its digest. A quiet run keeps its logs only if it fails."""
-    with _use_folder(str(seed)) as folder:
+    with use_folder(str(seed)) as folder:
         try:
             with contextlib.redirect_stdout(io.StringIO() if is_quiet else sys.stdout):
                 problems, digest = simulate(partial(_run_random_faults, folder, seed), seed)
@@ -88,7 +94,7 @@ def _run_seeds(seeds: range) -> bool:
 
 
 def _compare_with_control(name: str, seed: int) -> bool:
-    with _use_folder(name) as folder:
+    with use_folder(name) as folder:
         print(f"make simulate ARGS='--scenario {name} --seed {seed}'; logs are in {folder}")
         scenario = SCENARIOS[name]
         infctl = simulate_scenario(scenario, Infctl, folder, seed)
@@ -98,7 +104,7 @@ def _compare_with_control(name: str, seed: int) -> bool:
 
 
 def _compare_with_real_processes(name: str, seed: int) -> bool:
-    with _use_folder(name) as folder:
+    with use_folder(name) as folder:
         print(f"make simulate ARGS='--scenario {name} --seed {seed} --real'; logs are in {folder}")
         simulated = simulate_scenario(SCENARIOS[name], Infctl, folder, seed)
         print(f"simulated: {simulated}", flush=True)
@@ -122,8 +128,7 @@ def main() -> int:
         parser.error(f"--real needs a --scenario out of: {', '.join(names)}")
     if args.seeds is not None and args.seeds < 1:
         parser.error("--seeds must be positive")
-    if sys.flags.hash_randomization:  # it would order the sets of strings
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    fix_hash_seed()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
     try:
         if args.scenario:

@@ -1,11 +1,12 @@
 """Runs given clients through given faults, under infctl or the control, and reports what they got done."""
 
 import asyncio
+import contextlib
 import math
 import statistics
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -139,18 +140,24 @@ def simulate_control(scenario: Scenario, folder: Path, seed: int = 0) -> Outcome
     return simulate_scenario(control, Infctl, folder / "control", seed)
 
 
-async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> Outcome:
+async def _wait_until_whole(scenario: Scenario, fleet: Fleet, http: aiohttp.ClientSession, what: str) -> None:
+    async def is_whole() -> bool:
+        return await fleet.count_ready(http) == fleet.replicas
+
+    await wait_for(is_whole, what, scenario.load_seconds + BACKOFF_SECONDS, scenario.sample_seconds)
+
+
+@contextlib.asynccontextmanager
+async def start_fleet(
+    scenario: Scenario, kind: type[Fleet], folder: Path
+) -> AsyncIterator[tuple[Fleet, aiohttp.ClientSession]]:
+    """Yield the fleet once its engines are ready, and a session for its clients."""
     engine_args = (*SCALED_COSTS, "--sim-load-seconds", str(scenario.load_seconds), *scenario.engine_args)
     connector = aiohttp.TCPConnector(limit=0, force_close=True)
     async with (
         aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout()) as http,
         kind(folder / kind.__name__.lower(), scenario.replicas, engine_args) as fleet,
     ):
-
-        async def is_whole() -> bool:
-            return await fleet.count_ready(http) == fleet.replicas
-
-        deadline = scenario.load_seconds + BACKOFF_SECONDS
         for set_up in scenario.set_up:
             set_up(fleet)
         load_weights = tree._load_weights
@@ -161,12 +168,17 @@ async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> O
             await fleet.change_pool(**scenario.pool)
         for _ in range(1, scenario.gateways):
             await fleet.add_gateway()
-        await wait_for(is_whole, "the engines are ready", deadline, scenario.sample_seconds)
+        await _wait_until_whole(scenario, fleet, http, "the engines are ready")
         tree._load_weights = load_weights
+        yield fleet, http
+
+
+async def run_scenario(scenario: Scenario, kind: type[Fleet], folder: Path) -> Outcome:
+    async with start_fleet(scenario, kind, folder) as (fleet, http):
         outcome = await _measure(scenario, fleet, http)
         try:
             if scenario.must_recover:
-                await wait_for(is_whole, "all capacity returns unaided", deadline)
+                await _wait_until_whole(scenario, fleet, http, "all capacity returns unaided")
         except TimeoutError as error:
             outcome.problems.append(str(error))
         return outcome
