@@ -4,12 +4,12 @@ import asyncio
 import random
 import statistics
 import time
-from collections import deque
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 from infctl.domain.routing.cache.prefix import block_hashes
+from infctl.domain.routing.cache.recent_prompts import RecentPrompts
 from infctl.domain.routing.selection import Requirements
 from infctl.store.records.cluster import EndpointRecord, Secret
 from infctl_daemon.gateway.request.context import RequestContext
@@ -43,7 +43,7 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
         def decide(stream: Any) -> float:
             stream.job.blocks = None  # so that hashing counts
             began = time.thread_time()
-            prompt = PrefixLookup(table, deque(), conversations, stream)
+            prompt = PrefixLookup(table, RecentPrompts(), conversations, stream)
             route: Any = table.candidates().route(Requirements("m"), table.cluster_load.load, policy=prompt.policy)
             assert prompt.choice(route.decoder).group == "g50"
             return (time.thread_time() - began) * 1000.0

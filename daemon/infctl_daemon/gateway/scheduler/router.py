@@ -1,7 +1,6 @@
 """Chooses workers. Every routing decision of the gateway goes through here; the rules are in `domain.routing`."""
 
 import dataclasses
-from collections import deque
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
@@ -13,6 +12,7 @@ from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoin
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
 from infctl.domain.routing.cache.conversations import is_costly
+from infctl.domain.routing.cache.recent_prompts import RecentPrompts
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.policies import Policy
@@ -25,7 +25,7 @@ from infctl_daemon.gateway.routing.prefix_index import Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.blame.isolation import Isolation
 from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
-from infctl_daemon.gateway.scheduler.cache.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
+from infctl_daemon.gateway.scheduler.cache.prefix_lookup import PrefixLookup
 from infctl_daemon.gateway.scheduler.queues.slot_queue import Line, Preference, SlotQueue
 from infctl_daemon.gateway.streams.ports import Queued
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -94,7 +94,7 @@ class Router:
         self._table = table
         self._isolation = isolation
         self._requests = requests
-        self._recent: RecentPrompts = deque(maxlen=MAX_RECENT_PROMPTS)
+        self._recent = RecentPrompts()
 
     def lookup(self, stream: Stream) -> PrefixLookup:
         """Return the prompt of the stream's next attempt. It is valid until control returns to the event loop."""

@@ -50,7 +50,7 @@ class Prompt(Protocol):
     def states(self, endpoints: Sequence[Endpoint]) -> list[CacheState]: ...
 
     def popularity(self, tokens: int) -> int:
-        """Count the recent requests that began with the prompt's first `tokens` tokens."""
+        """Count the recent requests that began with the prompt's first `tokens` tokens. A burst of one counts once."""
 
 
 def cache_aware(prompt: Prompt, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:

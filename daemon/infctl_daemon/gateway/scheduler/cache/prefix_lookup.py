@@ -1,6 +1,5 @@
 """Looks up an attempt's prompt in the prefix index, and teaches the index what was sent where."""
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -9,6 +8,7 @@ from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.cache.conversation_table import Conversation
 from infctl.domain.routing.cache.conversations import MIN_TOKENS, is_costly, must_wait
 from infctl.domain.routing.cache.prefix import BLOCK, block_hashes
+from infctl.domain.routing.cache.recent_prompts import RecentPrompts
 from infctl.domain.routing.moves.slices import RECOVERY_ROUND_SECONDS, is_short_request
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
@@ -22,12 +22,9 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.cache.conversations import Conversations, find_namespace
 from infctl_daemon.gateway.streams.stream import Stream
 
-MAX_RECENT_PROMPTS = 32  # prompts among which a prefix's popularity is counted
 MAX_OTHER_LAUNCHES = 4  # other launches whose prefixes a stream's record names
 MIN_EXPECTED_OUTPUT = 256  # tokens; a mean of finished streams misses the long ones that still run
 _DECODE = Role.DECODE
-
-RecentPrompts = deque[list[int]]
 
 
 def _expand_prompt(job: GenerationJob) -> Sequence[int]:
@@ -149,10 +146,10 @@ class PrefixLookup:
         return [(best_replicas.get(endpoint.launch) or self._find_replica(endpoint))[1] for endpoint in endpoints]
 
     def popularity(self, tokens: int) -> int:
-        index = tokens // BLOCK - 1
-        if index < 0:
-            return 0
-        return sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
+        return self._recent.count(self._blocks, tokens // BLOCK)
+
+    def _add_to_recent(self) -> None:
+        self._recent.add(self._blocks, self._stream.job.prompt_ids, self._stream.started_ms / 1000.0)
 
     def state_on(self, replica: Replica) -> CacheState:
         """Return what the replica has cached of this prompt, and what is queued before it.
@@ -317,7 +314,7 @@ class PrefixLookup:
         space = self._make_namespace(replica.salt)
         replica.holds.add(self._blocks, space)
         if self._blocks:
-            self._recent.append(self._blocks)
+            self._add_to_recent()
         return self._blocks, space
 
     def use_replica(self, endpoint: Endpoint, replica: Replica) -> None:
@@ -352,7 +349,7 @@ class PrefixLookup:
         if blocks:
             replica.cache.add(blocks, space, self._now)
             replica.holds.add(blocks, space)
-            self._recent.append(blocks)
+            self._add_to_recent()
         return Booking(replica, prefill, self._now, reserved)
 
 
