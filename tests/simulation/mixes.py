@@ -17,7 +17,6 @@ from tests.simulation.agents import SHARED_SHARE, WORDS, Agents
 from tests.simulation.fleets import Control, Fleet, Infctl
 from tests.simulation.mixes_clients import ARRIVAL_SECONDS, Client, Request, Team
 from tests.simulation.scenario import Scenario, start_fleet
-from tests.simulation.system import loop
 from tests.simulation.system.boot import simulate
 from tests.support.clusters.api_keys import write_keys_file
 
@@ -26,32 +25,32 @@ MIN_RATIO = 0.9  # in each
 TTFT_FACTOR = 2.0  # on the control's p99, if it has no cache misses
 TTFT_SLACK_SECONDS = 1.0
 
-SECONDS = 300.0  # the clients' arrival and two of the longest waits for a turn
+SECONDS = 240.0  # the longest wait for a turn, and as long again
 FADE_SECONDS = 30.0  # several answers long
-# With a twentieth of production's tokens and rate, an agent's context takes 1.7 s. Answers have half as many tokens as
-# in `REFERENCE_COSTS`, and each takes twice as long.
-PREFILL_RATE = 3500
-DECODE_SECONDS = 0.1
-DECODE_SECONDS_EACH = 0.006
+# An agent's context takes 2.4 s, as in production, and its answer about 7 s. Decode steps have their real length,
+# because slices wait for them. To save CPU, a frame has many tokens.
+PREFILL_RATE = 2500
+DECODE_SECONDS = 0.05
+DECODE_SECONDS_EACH = 0.003
 USUAL_BATCH = 8
 OUTPUT_TOKEN_SECONDS = DECODE_SECONDS / USUAL_BATCH + DECODE_SECONDS_EACH
 _COSTS = (
     *("--sim-prefill-rate", str(PREFILL_RATE), "--sim-prefill-depth-factor", "1", "--chunked-prefill-size", "410"),
     *("--sim-decode-seconds", str(DECODE_SECONDS), "--sim-decode-seconds-each", str(DECODE_SECONDS_EACH)),
-    *("--sim-steps-per-turn", "1", "--stream-interval", "15"),
+    *("--sim-steps-per-turn", "1", "--stream-interval", "50"),
 )
 FILLS = (0.3, 1.5)
 TOKENS_PER_REPLICA = (35_000, 60_000)  # that the clients need: six to ten agents' contexts
 KEYS = ("amy", "bob", "cat")
 
-_AGENTS = Agents(0, context_tokens=6000, tool_tokens=45, output_tokens=30)
+_AGENTS = Agents(0, context_tokens=6000, tool_tokens=45, output_tokens=90, tool_seconds=3)
 _SINGLE = replace(_AGENTS, tool_tokens=0, mean_steps=1, is_streamed=False)
 # For each kind, its clients and the most that a replica gets, which keeps small contexts from swamping the engines.
 _KINDS = {
     "agents": (_AGENTS, 14),
     "sub-agents": (replace(_AGENTS, mean_steps=10), 5),
-    "chats": (replace(_AGENTS, context_tokens=1200, output_tokens=40, tool_seconds=15, timeout=60, mean_steps=4), 6),
-    "questions": (replace(_SINGLE, context_tokens=3500, output_tokens=10, tool_seconds=20, timeout=30), 2),
+    "chats": (replace(_AGENTS, context_tokens=1200, tool_seconds=15, timeout=60, mean_steps=4), 6),
+    "questions": (replace(_SINGLE, context_tokens=3500, output_tokens=20, tool_seconds=20, timeout=30), 2),
     "batches": (replace(_SINGLE, context_tokens=1500, tool_seconds=20, timeout=600), 1),
     "rl-groups": (replace(_AGENTS, context_tokens=3000, timeout=600), 2),
 }
@@ -183,7 +182,6 @@ def _set_up(mix: Mix, fleet: Fleet) -> None:
     """Without a fault, the warm-up and the daemons' polls only cost CPU."""
     warmup.ROUNDS = ((1, 1),)
     executor.READY_POLL = process_tree.FAST_SCAN = 2.0
-    loop.tick_seconds = 0.05
     if mix.replicas == 1:
         fleet.pool["minReady"] = 0  # as `infctl deploy` does
     if mix.keys:

@@ -1,4 +1,4 @@
-"""The kinds of client in a mix. Their contexts are a twentieth of production's.
+"""The kinds of client in a mix. An agent's context is a twentieth of production's.
 
 Each client draws its prompts and pauses from a generator of its own, so it sends the same requests to any fleet.
 """
