@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds an environment for each router that the gateway is measured against, from the package registry.
+# `peers.sh NAME...` builds only those.
 #
 # What stays true: a second run with the same recipe does nothing; a peer that cannot be installed leaves a line that
 # says why in <peer>/absent, and the others are built all the same. pip's own settings say where packages come from.
@@ -7,6 +8,7 @@ set -euo pipefail
 
 peers="${XDG_CACHE_HOME:-$HOME/.cache}/infctl/peers"
 python="${PYTHON:-python3}"
+wanted="$*"
 
 mkdir -p "$peers"
 exec 9>"$peers/lock"
@@ -16,6 +18,7 @@ flock -w 900 9 || { echo "peers: another build has held $peers/lock for 15 minut
 peer() {
   local name="$1" home="$peers/$1" log="$peers/$1.log" recipe="$2 | $3"
   local -a alone with
+  [[ -z "$wanted" || " $wanted " == *" $name "* ]] || return 0
   read -ra alone <<<"$2"
   read -ra with <<<"$3"
   if [[ "$(cat "$home/recipe" 2>/dev/null)" != "$recipe" ]]; then

@@ -58,6 +58,7 @@ class Place:
     more_urls: tuple[str, ...] = ()
     policy: str = "round_robin"
     tls: TlsFiles | None = None  # for clients and engines
+    flags: tuple[str, ...] = ()
 
 
 def tree(pid: int) -> list[int]:
@@ -131,12 +132,13 @@ async def _wait_ready(peer: Peer, place: Place) -> None:
 
 def _router(module: str) -> Callable[[Place, int, int], dict[str, list[str]]]:
     def commands(place: Place, port: int, metrics: int) -> dict[str, list[str]]:
-        listen = ["--host", "127.0.0.1", "--port", str(port), "--prometheus-port", str(metrics)]
+        listen = ["--host", "127.0.0.1", "--port", str(port)]
+        listen += ["--prometheus-host", "127.0.0.1", "--prometheus-port", str(metrics)]
         workers = ["--worker-urls", place.url, *place.more_urls, "--policy", place.policy]
         workers += ["--api-key", place.key] if place.key else []
         if tls := place.tls:
             listen += ["--tls-cert-path", str(tls.cert), "--tls-key-path", str(tls.key), "--ca-cert-paths", str(tls.ca)]
-        return {"proxy": [f"{module}.launch_router", *listen, *workers, "--log-level", "warn"]}
+        return {"proxy": [f"{module}.launch_router", *listen, *workers, "--log-level", "warn", *place.flags]}
 
     return commands
 

@@ -92,7 +92,7 @@ async def send(http: aiohttp.ClientSession, url: str, prompt: list[int], agents:
                     if event.body is None:
                         return "" if len(step.output) == agents.output_tokens else "aborted"
                     if "error" in event.body:
-                        return str(event.body["error"]["code"])
+                        return str(event.body["error"].get("code", "disconnected"))  # smg sends none for a cut stream
                     step.receive(event.body, len(prompt))
     except TimeoutError:
         return "timeout"

@@ -54,6 +54,7 @@ def test_axes_show_each_routers_rates_and_events():
         (["--plot", "missing/crash.svg"], "folder that exists"),
         (["--plot", "crash.svg", "--only", "a"], "event b"),
         (["--plot", "crash.svg"], "make peers"),
+        (["--plot", "crash.svg", "--only", "bx"], "letters abcdef"),
     ],
 )
 async def test_plot_that_cannot_be_drawn_is_refused_before_the_run(monkeypatch, tmp_path, args, message):
