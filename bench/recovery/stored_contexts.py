@@ -9,7 +9,7 @@ engines have 37 kB of KV a token, and prefill such a context in 2.4 s. The gatew
   store    it reads 40 GB/s
   half     it has room for half of the contexts
   empty    it has room for nothing
-  slow     it reads 1 GB/s, which is slower than computing
+  slow     it reads 1.4 GB/s, as one rank does with one core in `kv_read`, which is slower than computing
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from tests.support.clusters.mass_crash import Recovery, crash_under_contexts
 TOKEN_BYTES = 37_000
 NOISE = 1.05  # of a ratio; the order of messages moves a round or two
 # The store's size as a share of the contexts, and its bytes a second.
-STORES = {"none": None, "store": (2.0, 40e9), "half": (0.5, 40e9), "empty": (0.0, 40e9), "slow": (2.0, 1e9)}
+STORES = {"none": None, "store": (2.0, 40e9), "half": (0.5, 40e9), "empty": (0.0, 40e9), "slow": (2.0, 1.4e9)}
 
 
 def _measure(name: str, contexts: int, tokens: int) -> Recovery:
