@@ -67,6 +67,20 @@ def test_a_final_assistant_message_is_continued():
     assert rendering["continue_final_message"] and rendering["messages"][-1]["content"] == "One, two"
 
 
+@pytest.mark.parametrize(
+    ("tools", "fields", "listed"),
+    [
+        ([], {}, ["look"]),
+        ([{"type": "tool_search_tool_regex_20251119", "name": "tool_search"}], {}, ["look", "wait"]),
+        ([], {"tool_choice": {"type": "tool", "name": "wait"}}, ["look", "wait"]),
+    ],
+    ids=["the client searches", "only Anthropic could search", "forced"],
+)
+def test_a_deferred_tool_is_listed_only_if_the_model_cannot_find_it(tools, fields, listed):
+    chat = read(system="You code.", tools=[LOOK, LOOK | {"name": "wait", "defer_loading": True}, *tools], **fields)
+    assert [tool["function"]["name"] for tool in chat.rendering["tools"]] == listed
+
+
 def test_options_reach_the_template_and_the_engine():
     output_format = {"type": "json_schema", "schema": {"type": "object"}}
     options = {"temperature": 0.5, "top_p": 0.9, "top_k": 3}

@@ -97,7 +97,8 @@ def test_history(items, messages):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("template", "prompt"), [("shows", "A|Hi|B"), ("drops", "A\n\nB|Hi"), ("rejects", "A\n\nB|Hi")]
+    ("template", "prompt"),
+    [("shows", "A|Hi|B"), ("drops", "A|Hi\n\n<system>B</system>"), ("rejects", "A|Hi\n\n<system>B</system>")],
 )
 async def test_later_system_message_with_any_template(template, prompt):
     async def post(like, path, body, *args, **options):

@@ -2,6 +2,7 @@
 
 import json
 import math
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from tests.unit.gateway.protocols.chats import ENDPOINT
 from tests.unit.gateway.protocols.responses_bodies import translated
 
 CONTEXT = 4000
+SPACING = 2000  # between two cuts, in characters
 
 
 async def rendered(items, context=CONTEXT, **fields):
@@ -61,7 +63,7 @@ async def test_the_oldest_turns_go_and_the_instructions_stay(turns):
     )
     assert lines[:3] == ["system Be brief.\n", "system Developer instructions:\n", "Be kind.\n"]
     assert lines[3:] == [f"{item['role']} {item['content']}\n" for item in items[3 - len(lines) :]]
-    assert lines[3].startswith("user ") and 0.9 * CONTEXT < len("".join(lines)) <= CONTEXT - 100
+    assert lines[3].startswith("user ") and CONTEXT - SPACING < len("".join(lines)) <= CONTEXT - 100
     assert renderings <= 4
 
 
@@ -72,20 +74,20 @@ async def test_truncation_keeps_the_task_and_whole_calls(size):
     lines, _ = await rendered(
         [message("user", "Old."), message("assistant", "Done."), message("user", "Task."), *step * 20]
     )
-    assert lines[0] == "user Task.\n" and CONTEXT - size - 300 < len("".join(lines)) <= CONTEXT - 100
+    assert lines[0] == "user Task.\n" and CONTEXT - SPACING - size < len("".join(lines)) <= CONTEXT - 100
     assert [line[:6] for line in lines[1:]] == ["assist", "tool a", "assist", "tool b"] * (len(lines) // 4)
 
 
 async def test_search_is_bounded_with_bad_estimates():
     hidden = {"type": "reasoning", "summary": [{"text": "y" * 25_000}]}  # the template leaves it out
     lines, renderings = await rendered([*dialogue(256, size=4), hidden, message("user", "So?")])
-    assert lines[-1] == "user So?\n" and 0.9 * CONTEXT < len("".join(lines)) <= CONTEXT - 100
+    assert lines[-1] == "user So?\n" and CONTEXT - SPACING < len("".join(lines)) <= CONTEXT - 100
     assert renderings <= 4 + math.log2(512)
 
 
 async def test_output_reserve_is_at_most_a_quarter():
     lines, _ = await rendered(dialogue(100), max_output_tokens=10**6)
-    assert 0.7 * CONTEXT < len("".join(lines)) <= 0.75 * CONTEXT
+    assert 0.75 * CONTEXT - SPACING < len("".join(lines)) <= 0.75 * CONTEXT
 
 
 async def test_the_last_message_is_never_cut():
@@ -99,3 +101,8 @@ async def test_without_truncation_only_the_input_must_fit():
     assert len(lines) == 399
     with pytest.raises(ClientError, match="maximum context length"):
         await rendered(dialogue(200), truncation="disabled")
+
+
+async def test_most_steps_of_a_truncated_conversation_keep_the_start_of_the_prompt():
+    prompts = ["".join((await rendered(dialogue(turns)))[0]) for turns in range(40, 70)]
+    assert sum(not later.startswith(earlier) for earlier, later in pairwise(prompts)) <= len(prompts) / 10

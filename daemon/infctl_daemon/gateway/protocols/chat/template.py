@@ -34,7 +34,8 @@ class _TokenizeReply(msgspec.Struct):
 
 
 _ONLY_TOKENIZE = frozenset({"add_special_tokens", "add_generation_prompt"})  # fields that the chat route ignores
-_PROBE_WORD = "xylophone"
+_USER_WORD = "marimba"
+_SYSTEM_WORD = "xylophone"
 
 
 async def render_batch(chat: ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str) -> RequestBatch:
@@ -84,12 +85,16 @@ def _build_batch(served: ServedVariant, chat: ChatRequest, rendered: Rendered) -
 
 
 async def shows_later_system(served: ServedVariant, rpc: WorkerRpc, pin: str) -> bool:
-    """Return whether the template shows later system messages; some reject or drop them. Raises ClientError."""
+    """Return whether the template shows later system messages in place. Raises ClientError.
+
+    Some reject them, drop them, or move them to the start.
+    """
     if served.later_system is None:
-        turns = (("system", "a"), ("user", "a"), ("system", _PROBE_WORD), ("user", "a"))
+        turns = (("system", "a"), ("user", _USER_WORD), ("system", _SYSTEM_WORD), ("user", "a"))
         probe = {"messages": [{"role": role, "content": text} for role, text in turns]}
         try:
-            served.later_system = _PROBE_WORD in served.tokenizer.decode(await render(rpc, served.record, probe, pin))
+            prompt = served.tokenizer.decode(await render(rpc, served.record, probe, pin))
+            served.later_system = _SYSTEM_WORD in prompt.partition(_USER_WORD)[2]
         except ClientError as error:
             if error.code != "template_refused":
                 raise

@@ -2,15 +2,18 @@
 
 import json
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Any, Literal
 
 from msgspec import Struct
 
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.additions import Tool, introduce_tools, with_system_as_notes
 from infctl_daemon.gateway.protocols.chat.image_parts import MediaPart, content_of
 
 # Claude Code starts its system prompt with this block, which changes with each request and would defeat prefix caches.
 BILLING_HEADER = "x-anthropic-billing-header:"
+REMINDER = "<system-reminder>"  # how its own notes begin, which it sends as the user
 
 
 class Text(Struct, tag="text"):
@@ -83,11 +86,11 @@ class Message(Struct):
     clear_at: Literal["next_user_message", "never"] | None = None
 
 
-def chat_messages(system: str | list[Text] | None, messages: list[Message]) -> list[dict[str, Any]]:
-    """Return the chat. Raises ClientError.
-
-    Many templates allow a system message only at the start, so a later one joins the turn before it.
-    """
+def chat_messages(
+    system: str | list[Text] | None, messages: list[Message], deferred: dict[str, Tool]
+) -> list[dict[str, Any]]:
+    """Return the chat. A `deferred` tool is defined after the first reference to it. Raises ClientError."""
+    unseen = dict(deferred)
     prompt = [block.text for block in _as_blocks(system) if isinstance(block, Text)]
     prompt = [text.partition("\n")[2] if text.startswith(BILLING_HEADER) else text for text in prompt]
     last_user = max((number for number, message in enumerate(messages) if message.role == "user"), default=-1)
@@ -96,7 +99,8 @@ def chat_messages(system: str | list[Text] | None, messages: list[Message]) -> l
         blocks = _as_blocks(message.content)
         path = f"messages[{number}].content"
         if message.role == "user":
-            chat += _user_turn(blocks, path)
+            _add_user_turn(chat, blocks, path)
+            chat += introduce_tools(_list_references(blocks), unseen)
         elif message.role == "assistant":
             chat.append(_assistant_turn(blocks, path))
         elif message.clear_at != "next_user_message" or number > last_user:
@@ -104,7 +108,8 @@ def chat_messages(system: str | list[Text] | None, messages: list[Message]) -> l
             if not chat:
                 prompt.append(text)
             elif text:
-                _append_note(chat, f"<system>{text}</system>")
+                chat.append({"role": "system", "content": text})
+    chat = with_system_as_notes(chat)
     system_text = "\n".join(filter(None, prompt))
     return [{"role": "system", "content": system_text}, *chat] if system_text.strip() else chat
 
@@ -113,19 +118,32 @@ def _as_blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
     return [Text(content)] if isinstance(content, str) else content or ()
 
 
-def _user_turn(blocks: Sequence[Block], path: str) -> list[dict[str, Any]]:
-    """Return a message for each tool result, and one for each run of other blocks."""
-    runs: list[ToolResult | list[str | MediaPart]] = []
+def _add_user_turn(chat: list[dict[str, Any]], blocks: Sequence[Block], path: str) -> None:
+    """Add a message for each tool result, and one for each run of other blocks.
+
+    Reminders after a tool result are no user message: at one of those, many templates drop all earlier reasoning.
+    """
+    for is_result, run in groupby(blocks, lambda block: isinstance(block, ToolResult)):
+        if is_result:
+            chat += [_tool_message(block) for block in run if isinstance(block, ToolResult)]
+            continue
+        parts = [_read_image(block) or _read_text(block, path) for block in run]
+        reminders = [part for part in parts if isinstance(part, str) and part.startswith(REMINDER)]
+        last_role = next((message["role"] for message in reversed(chat) if message["role"] != "system"), None)
+        if last_role == "tool" and reminders == parts:
+            chat.append({"role": "system", "content": "\n".join(reminders)})
+        else:
+            chat.append({"role": "user", "content": content_of(parts)})
+
+
+def _list_references(blocks: Sequence[Block]) -> list[str]:
+    names = []
     for block in blocks:
         if isinstance(block, ToolResult):
-            runs.append(block)
-        elif runs and isinstance(runs[-1], list):
-            runs[-1].append(_read_image(block) or _read_text(block, path))
-        else:
-            runs.append([_read_image(block) or _read_text(block, path)])
-    return [
-        {"role": "user", "content": content_of(run)} if isinstance(run, list) else _tool_message(run) for run in runs
-    ]
+            names += _list_references(_as_blocks(block.content))
+        elif isinstance(block, ToolReference):
+            names.append(block.tool_name or block.name or "")
+    return names
 
 
 def _tool_message(result: ToolResult) -> dict[str, Any]:
@@ -148,20 +166,10 @@ def _assistant_turn(blocks: Sequence[Block], path: str) -> dict[str, Any]:
             thoughts.append(block.thinking)
         elif not isinstance(block, RedactedThinking):
             texts.append(_read_text(block, path))
-    message = {"role": "assistant", "content": content_of(texts) if texts or not calls else None}
+    message: dict[str, Any] = {"role": "assistant", "content": "".join(texts) if texts or not calls else None}
     if any(thoughts):
         message["reasoning_content"] = "\n".join(filter(None, thoughts))
     return {**message, "tool_calls": calls} if calls else message
-
-
-def _append_note(chat: list[dict[str, Any]], note: str) -> None:
-    last = chat[-1]
-    if last["role"] == "assistant":
-        chat.append({"role": "user", "content": note})
-    elif isinstance(last["content"], list):
-        last["content"].append({"type": "text", "text": note})
-    else:
-        last["content"] = f"{last['content']}\n\n{note}" if last["content"] else note
 
 
 def _read_image(block: Block) -> MediaPart | None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from infctl.domain.request.replay import ANSWER_RESERVE
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.additions import name_of, withhold_tools
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.hosted_tools import forced_tool_error, ignored_names
@@ -30,6 +31,7 @@ class Tool(Struct):
     description: str | None = None
     input_schema: dict[str, Any] | None = None
     strict: bool | None = None
+    defer_loading: bool | None = None
 
     @property
     def is_hosted(self) -> bool:
@@ -123,11 +125,14 @@ async def render_messages(
 
 
 def _chat_body(parsed: CountTokensBody) -> ChatBody:
-    messages = chat_messages(parsed.system, parsed.messages)
-    chat = ChatBody(model=parsed.model or "", messages=messages, tools=_translate_tools(parsed.tools or []))
+    tools = _translate_tools(parsed.tools or [])
+    deferred_names = _list_deferred(parsed.tools or [])
+    deferred = {name_of(tool): tool for tool in tools if name_of(tool) in deferred_names}
+    messages = chat_messages(parsed.system, parsed.messages, deferred)
+    is_named = parsed.tool_choice is not None and parsed.tool_choice.type == "tool"
+    tools = withhold_tools(messages, tools, deferred, is_named=is_named)
+    chat = ChatBody(model=parsed.model or "", messages=messages, tools=tools or None)
     if messages and (last := messages[-1])["role"] == "assistant" and "tool_calls" not in last:
-        if isinstance(last["content"], list):
-            last["content"] = "".join(part["text"] for part in last["content"])
         chat.continue_final_message = True
     if (choice := parsed.tool_choice) is not None:
         _check_choice(choice, parsed.tools or [])
@@ -157,7 +162,13 @@ def _check_choice(choice: ToolChoice, tools: list[Tool]) -> None:
         raise forced_tool_error(str(tools[0].type))
 
 
-def _translate_tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
+def _list_deferred(tools: list[Tool]) -> set[str | None]:
+    """Return the names of the tools that the model has to search for. It cannot use Anthropic's own search."""
+    has_hosted_search = any(str(tool.type).startswith("tool_search_tool") for tool in tools)
+    return set() if has_hosted_search else {tool.name for tool in tools if tool.defer_loading}
+
+
+def _translate_tools(tools: list[Tool]) -> list[dict[str, Any]]:
     """Return the client's own tools. As in SGLang, the model is not offered Anthropic's. Raises ClientError."""
     functions = []
     for number, tool in enumerate(tools):
@@ -169,4 +180,4 @@ def _translate_tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
         schema = {**tool.input_schema, "type": tool.input_schema.get("type", "object")}
         function = {"name": tool.name, **description, "parameters": schema, "strict": bool(tool.strict)}
         functions.append({"type": "function", "function": function})
-    return functions or None
+    return functions

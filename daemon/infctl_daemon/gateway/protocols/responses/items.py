@@ -6,8 +6,9 @@ from typing import Any
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.additions import Tool, introduce_tools, name_of
 from infctl_daemon.gateway.protocols.chat.image_parts import PART_KINDS, MediaPart, content_of, read_part
-from infctl_daemon.gateway.protocols.responses.tools import function_name, objects
+from infctl_daemon.gateway.protocols.responses.tools import chat_tools, function_name, objects
 from infctl_daemon.gateway.request.response_options import Item
 
 Message = dict[str, Any]
@@ -38,8 +39,12 @@ def tools_in(items: list[Item]) -> list[dict[str, Any]]:
     return [tool for tools in lists for tool in tools]
 
 
-def chat_messages(instructions: str | None, items: list[Item], earlier: int) -> list[Message]:
-    """Translate a conversation whose first `earlier` items come from a stored response. Raises ClientError."""
+def chat_messages(instructions: str | None, items: list[Item], earlier: int, added: dict[str, Tool]) -> list[Message]:
+    """Translate a conversation whose first `earlier` items come from a stored response. Raises ClientError.
+
+    Each of the `added` tools is defined after the item that adds it.
+    """
+    unseen = dict(added)
     messages: list[Message] = [{"role": "system", "content": instructions}] if instructions else []
     for number, item in enumerate(items, -earlier):
         for message in _translate_item(item, f"input[{number}]"):
@@ -47,13 +52,10 @@ def chat_messages(instructions: str | None, items: list[Item], earlier: int) -> 
                 _extend_turn(messages[-1], message)
             else:
                 messages.append(message)
+        if unseen and item.get("type") in _TOOL_LISTS:
+            tools, _ = chat_tools(tools_in([item]))
+            messages += introduce_tools(map(name_of, tools), unseen)
     return messages
-
-
-def with_one_system(messages: list[Message]) -> list[Message]:
-    """Join all system messages into a leading one."""
-    system = "\n\n".join(message["content"] for message in messages if message["role"] == "system")
-    return [{"role": "system", "content": system}, *(message for message in messages if message["role"] != "system")]
 
 
 def _extend_turn(turn: Message, message: Message) -> None:

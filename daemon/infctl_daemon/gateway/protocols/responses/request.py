@@ -1,19 +1,20 @@
 """Parses `POST /v1/responses`, and translates it to a chat once the stored items that it names are known."""
 
 from dataclasses import dataclass, fields, replace
-from functools import partial
+from itertools import takewhile
 from typing import Any, Literal
 
 import msgspec
 
 from infctl.domain.parsing.output import ParserOptions
 from infctl_daemon.gateway.errors import ClientError, error_body, invalid
+from infctl_daemon.gateway.protocols.chat.additions import Tool, name_of, with_system_as_notes, withhold_tools
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch, shows_later_system
 from infctl_daemon.gateway.protocols.hosted_tools import ignored_names
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields
 from infctl_daemon.gateway.protocols.responses.echo import echo_of, sampling_echo
-from infctl_daemon.gateway.protocols.responses.items import chat_messages, inline_images, tools_in, with_one_system
+from infctl_daemon.gateway.protocols.responses.items import chat_messages, inline_images, tools_in
 from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools, hosted_types
 from infctl_daemon.gateway.protocols.responses.truncation import render_truncated
 from infctl_daemon.gateway.protocols.sampling import SamplingBody
@@ -135,8 +136,10 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
     tools, calls = chat_tools(declared)
     hosted = hosted_types(declared)
     choice, tools = chat_choice(body.tool_choice or "auto", tools, hosted)
-    if not (messages := chat_messages(body.instructions, history, len(earlier))):
+    added = _find_added_tools(body, history, tools)
+    if not (messages := chat_messages(body.instructions, history, len(earlier), added)):
         raise invalid("input has no message", "input")
+    tools = withhold_tools(messages, tools, added, is_named=isinstance(choice, dict))
     sampling_fields = {name: getattr(body, name) for name in SamplingBody.__struct_fields__}
     if body.text is not None and body.text.format is not None:
         sampling_fields["response_format"] = _response_format(body.text.format)
@@ -173,6 +176,14 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
     return ResponsesRequest(**inherited, options=options)
 
 
+def _find_added_tools(body: ResponsesBody, history: list[Item], tools: list[Tool]) -> dict[str, Tool]:
+    """Return, by name, the `tools` that only items after the first user message declare."""
+    opening = list(takewhile(lambda item: item.get("role") != "user", history))
+    first_tools, _ = chat_tools([*(body.tools or ()), *tools_in(opening)])
+    first_names = set(map(name_of, first_tools))
+    return {name_of(tool): tool for tool in tools if name_of(tool) not in first_names}
+
+
 def _response_format(text_format: dict[str, Any]) -> dict[str, Any]:
     kind = text_format.get("type")
     if kind in ("text", "json_object"):
@@ -185,11 +196,15 @@ def _response_format(text_format: dict[str, Any]) -> dict[str, Any]:
 async def render_responses(
     request: ResponsesRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str
 ) -> RequestBatch:
-    """Later system messages stay in place if the template allows it, which keeps the prompt's prefix cached."""
-    messages = request.rendering["messages"]
-    if any(message["role"] == "system" for message in messages[1:]) and not await shows_later_system(served, rpc, pin):
-        request = replace(request, rendering={**request.rendering, "messages": with_one_system(messages)})
-    render = partial(render_batch, served=served, rpc=rpc, pin=pin)
+    """Render the chat, with as much of it as `truncation` leaves. Raises ClientError."""
+
+    async def render(chat: ChatRequest, size: int) -> RequestBatch:
+        messages = chat.rendering["messages"]
+        has_later_system = any(message["role"] == "system" for message in messages[1:])
+        if has_later_system and not await shows_later_system(served, rpc, pin):
+            chat = replace(chat, rendering={**chat.rendering, "messages": with_system_as_notes(messages)})
+        return await render_batch(chat, size, served, rpc, pin)
+
     if request.options.echo["truncation"] == "auto":
         return await render_truncated(request, served.record.context_length, render)
     return await render(request, max(size, request.options.size))

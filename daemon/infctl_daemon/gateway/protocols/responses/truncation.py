@@ -1,7 +1,8 @@
 """`truncation: "auto"`: drops the oldest messages of a conversation until its prompt leaves room for the output.
 
 System messages stay, a tool call is dropped only with its output, and what remains starts with a user message, which
-many templates require.
+many templates require. Each new cut costs the whole cached context, so cuts are far apart, and their places do not
+depend on the end of the conversation.
 """
 
 import asyncio
@@ -20,7 +21,9 @@ from infctl_daemon.gateway.protocols.responses.items import Message
 from infctl_daemon.gateway.request.generation import RequestBatch
 
 ESTIMATES = 3  # cuts that are estimated from the last prompt's bytes per token; the search then halves its range
-NEARLY_FULL = 0.95  # of the room: a prompt this long ends the search
+# The bytes between two cuts, for each token of the context. That is an eighth of the context for English text, which
+# an agent with a context of 128,000 tokens fills in about 15 steps.
+CUT_SPACING = 0.5
 
 
 async def render_truncated(
@@ -34,7 +37,7 @@ async def render_truncated(
     output = min(chat.generation.max_new or USEFUL_ANSWER, context_length // 4)
     room = context_length - max(output + ANSWER_RESERVE, CONTEXT_RESERVE + 1)
     messages = chat.rendering["messages"]
-    cuts, sizes = await asyncio.to_thread(_find_cuts, chat.rendering)
+    cuts, sizes = await asyncio.to_thread(_find_cuts, chat.rendering, CUT_SPACING * context_length)
     best: RequestBatch | None = None
     low = 0  # the first cut that fits is in low..high
     high = len(cuts)
@@ -53,8 +56,6 @@ async def render_truncated(
         if is_last_cut or 0 < tokens <= room:
             best = batch
             high = index
-            if tokens >= NEARLY_FULL * room:
-                break
         else:
             low = index + 1
         if tokens and estimates:
@@ -68,8 +69,11 @@ async def render_truncated(
     return best
 
 
-def _find_cuts(rendering: dict[str, Any]) -> tuple[list[int], list[int]]:
-    """Return the indexes at which the messages may be cut, from 0 on, and the bytes that each cut leaves."""
+def _find_cuts(rendering: dict[str, Any], spacing: float) -> tuple[list[int], list[int]]:
+    """Return the indexes at which the messages may be cut, from 0 on, and the bytes that each cut leaves.
+
+    All but the last are at least `spacing` bytes apart.
+    """
     messages: list[Message] = rendering["messages"]
     call_indexes: dict[str, int] = {}
     output_indexes: dict[int, int] = {}  # for each message with calls, the index of their last output
@@ -91,6 +95,8 @@ def _find_cuts(rendering: dict[str, Any]) -> tuple[list[int], list[int]]:
             user_bytes = 0
         size = total - dropped[index] + user_bytes
         if message["role"] in ("user", "assistant") and index > last_output and size < sizes[-1]:
+            if len(cuts) > 1 and sizes[-2] - sizes[-1] < spacing:
+                del cuts[-1], sizes[-1]
             cuts.append(index)
             sizes.append(size)
         if message["role"] == "user":
