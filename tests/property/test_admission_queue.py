@@ -162,3 +162,15 @@ def test_a_small_request_stays_if_a_large_one_has_to_go_anyway():
     queue.join(small)
     newcomer = Waiter(Tenant(0), 3, 1, 1, 2)
     assert choose_to_shed(newcomer, Excess(streams=3), queue) == [large]
+
+
+def test_the_other_choices_of_a_started_request_are_not_passed_over():
+    queue = FairQueue()
+    late, first, second, later = waiters = [Waiter(Tenant(0), arrived_at=moment) for moment in (1.0, 2.0, 2.0, 3.0)]
+    for waiter in waiters:
+        queue.join(waiter)
+    order = []
+    for until in (1.5, 2.5, 2.5, 2.5):
+        order.append(queue.pass_over(queue.head(), until))
+        queue.serve(order[-1], 1)
+    assert order == [first, second, later, late]

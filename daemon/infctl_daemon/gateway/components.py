@@ -285,9 +285,9 @@ class Components:
             registry.streams.__len__,
             context.now,
             context.note_trouble,
-            self._queue_watch.find_refusal,
             int(WAITING_MEMORY_SHARE * host_memory.available_bytes()) // self.settings.workers,
         )
+        slot_queue.limit_wait = self._queue_watch.limit_wait
         slot_queue.on_shorter = self.admission.wake
         slot_queue.slots.on_reports_due = slot_queue.wake
         self._build_crash_handling()

@@ -33,16 +33,31 @@ def count(outcomes):
 
 @pytest.mark.parametrize(("per_second", "stream"), [(12, False), (12, True), (5, False)])
 async def test_capacity_reaches_clients_that_hang_up(tmp_path, per_second, stream):
-    seconds = 90  # what is learned lasts for 60
+    seconds = 60
     async with slow_group(tmp_path) as cluster:
         load = {"per_second": per_second, "count": per_second * seconds, "stream": stream}
-        outcomes = await offer(cluster.url, tokens=TOKENS, timeout=6, **load)
-        kinds = count(outcomes)
-        assert kinds["served"] >= 0.7 * CAPACITY * seconds and not kinds["failed"], kinds
-        at_once = [outcome for outcome in outcomes if outcome.kind == "refused" and outcome.seconds < 0.1]
-        assert len(at_once) > 0.3 * (len(outcomes) - kinds["served"]), kinds
+        kinds = count(await offer(cluster.url, tokens=TOKENS, timeout=6, **load))
+        assert kinds["served"] >= 0.7 * CAPACITY * seconds and set(kinds) == {"served", "hung up"}, kinds
         batch = await offer(cluster.url, per_second=math.inf, count=60, tokens=TOKENS, timeout=600)
         assert count(batch) == {"served": 60}
+
+
+async def test_hang_ups_get_no_other_client_without_a_key_refused(tmp_path):
+    async with slow_group(tmp_path) as cluster:
+        hasty = asyncio.create_task(offer(cluster.url, per_second=6, count=180, tokens=TOKENS, timeout=6))
+        await asyncio.sleep(20)  # the gateway has learned their timeout
+        patient = await offer(cluster.url, per_second=2, count=16, tokens=TOKENS, timeout=600)
+        assert count(patient) == {"served": 16} and count(await hasty)["hung up"] > 20
+        assert max(outcome.seconds for outcome in patient) < 1.1 * 6 + 2 + 2, "the timeout, a free slot and the answer"
+
+
+async def test_hang_ups_cost_a_client_with_a_slightly_longer_timeout_no_answer(tmp_path):
+    async with slow_group(tmp_path) as cluster:
+        hasty, other = await asyncio.gather(
+            offer(cluster.url, per_second=6, count=180, tokens=TOKENS, timeout=6),
+            offer(cluster.url, per_second=2, count=60, tokens=TOKENS, timeout=9),
+        )
+    assert count(other) == {"served": 60} and count(hasty)["hung up"] > 20
 
 
 async def test_impatience_costs_another_key_nothing(tmp_path):

@@ -248,6 +248,7 @@ class Pipeline:
         for index, stream in enumerate(streams):
             if choice := index % prepared.batch.per_prompt:
                 stream.first_choice = streams[index - choice]
+            stream.started_ms = streams[0].started_ms  # which keeps them together in a queue
             stream.shows_meta = APIS[prepared.api].native
             stream.journal = mode
             if sync:

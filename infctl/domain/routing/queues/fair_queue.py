@@ -7,7 +7,7 @@ for the same workers: the last one may have been served elsewhere.
 
 import heapq
 import math
-from bisect import insort
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Hashable, Iterator
 from dataclasses import dataclass, field
@@ -47,13 +47,14 @@ class Waiter:
 
 @dataclass(slots=True)
 class _Line:
-    """One tenant's waiters for one destination, oldest first."""
+    """One tenant's waiters for one destination, oldest first. The last one served had arrived at `served_arrival`."""
 
     tenant: Tenant
     destination: Hashable
     waiters: list[Waiter] = field(default_factory=list)
     streams: int = 0
     cost: int = 0
+    served_arrival: float = math.inf
 
 
 class FairQueue:
@@ -88,6 +89,8 @@ class FairQueue:
 
     def serve(self, waiter: Waiter, tokens: int) -> None:
         """Remove the waiter, and charge its tenant."""
+        if line := self._lines.get((waiter.tenant, waiter.destination)):
+            line.served_arrival = waiter.arrived_at
         self.leave(waiter)
         self._last_served[waiter.tenant.priority] = self._served[waiter.tenant]
         self.charge(waiter.tenant, tokens)
@@ -105,6 +108,20 @@ class FairQueue:
 
         lines = [line for line in self._lines.values() if line.destination not in blocked]
         return min(lines, key=order).waiters[0] if lines else None
+
+    def pass_over(self, head: Waiter, until: float) -> Waiter:
+        """Return the first waiter in the line of `head` that did not arrive before `until`, or else `head`.
+
+        Those that arrived with the last one served go first: they are the other choices of its request.
+        """
+        line = self._lines[head.tenant, head.destination]
+
+        def find_first(since: float) -> Waiter:
+            index = bisect_left(line.waiters, since, key=attrgetter("arrived_at"))
+            return line.waiters[index] if index < len(line.waiters) else head
+
+        other_choice = find_first(line.served_arrival)
+        return other_choice if other_choice.arrived_at == line.served_arrival else find_first(until)
 
     def ahead(self, tenant: Tenant, competes: Callable[[Hashable], bool] = lambda destination: True) -> int:
         """Estimate the streams that would start before a new one of the tenant, at the destinations that compete."""
@@ -124,11 +141,6 @@ class FairQueue:
             wins_tie = tokens_before == 0 and count <= streams[tenant] + 1
             total += min(count, max(wins_tie, math.ceil(count * tokens_before / costs[other])))
         return total
-
-    def list_waiting(self, tenant: Tenant, competes: Callable[[Hashable], bool]) -> Iterator[Waiter]:
-        """Yield the tenant's waiters for the destinations that compete, oldest first."""
-        lines = [line.waiters for line in self._lines.values() if line.tenant == tenant and competes(line.destination)]
-        return heapq.merge(*lines, key=attrgetter("arrived_at"))
 
     def backlog_with(self, waiter: Waiter) -> Backlog:
         """Return the backlog that the waiter's tenant would have if it joined."""

@@ -52,7 +52,6 @@ class Gateway:
             lambda: self.table.load["a-1"],
             now,
             lambda why: None,
-            lambda key, tenant: None,
             2**30,
         )
         self.admission.slot_queue.on_shorter = self.admission.wake

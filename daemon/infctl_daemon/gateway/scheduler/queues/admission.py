@@ -57,10 +57,8 @@ class Admission:
         count_streams: Callable[[], int],
         now: Callable[[], float],
         on_limit: Callable[[str], None],
-        find_refusal: Callable[[QueueKey, Tenant], QueueRejection | None],
         spare_bytes: int,
     ) -> None:
-        self._find_refusal = find_refusal
         self._spare_bytes = spare_bytes
         self.bounds = bounds
         self.slot_queue = slot_queue
@@ -86,9 +84,6 @@ class Admission:
         endpoints = self._find_endpoints(key)
         if isinstance(endpoints, NoRoute):
             raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
-        if (rejection := self._find_refusal(key, waiter.tenant)) is not None:
-            self.count_refusal(key.model)
-            raise self._refuse(rejection)
         to_shed = self._choose_to_shed(key, waiter)
         ahead = self._queues[key].ahead(waiter.tenant) if key in self._queues else 0
         needed = self._limit_to_capacity(endpoints, waiter) if count > 1 else waiter

@@ -1,7 +1,7 @@
-"""Fits the wait for a slot to each API key's clients: patient ones may wait on, and impatient ones are refused early.
+"""Fits the wait for a slot to each API key's clients: patient ones may wait on, and impatient ones start in time.
 
-Invariants: a key's hang-ups get only its own requests refused. Its first waiting request is never refused, so that no
-slot stays empty. What was learned goes with the key's last stream. The rules are in `domain.routing.queues.patience`.
+Invariants: hang-ups change only the order among the requests of their own key. What was learned goes with the key's
+last stream. The rules are in `domain.routing.queues.patience`.
 """
 
 import asyncio
@@ -11,13 +11,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import FIRST
-from infctl.domain.model import Role
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import CLIENT_GONE
-from infctl.domain.routing.queues.admission import MAX_RETRY_AFTER_SECONDS, QueueKey, QueueRejection
 from infctl.domain.routing.queues.fair_queue import Tenant
-from infctl.domain.routing.queues.patience import HangUp, Patience, longest_wait
-from infctl.domain.routing.selection import NoRoute
+from infctl.domain.routing.queues.patience import HangUp, Patience
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.queues.slot_queue import SlotQueue
@@ -59,32 +56,22 @@ class QueueWatch(StreamObserver):
                 if _client_of(stream) in served and (self.slot_queue.has(stream) or _is_next(stream, youngest)):
                     stream.feed(ev.QueueAdvanced())
 
-    def find_refusal(self, key: QueueKey, tenant: Tenant) -> QueueRejection | None:
-        """Return why a new request should not wait."""
-        patience = self._patience.get((key.model, tenant))
-        if patience is None or (timeout := patience.timeout(self.context.now())) == math.inf or key.pin:
-            return None
-        if self.slot_queue.find_oldest(key.model, tenant) is None:
-            return None
-        excess = self._estimate_wait(key, tenant, patience) - self._limit_wait(key.model, timeout)
-        if excess <= 0:
-            return None
-        return QueueRejection(_explain(timeout), min(MAX_RETRY_AFTER_SECONDS, math.ceil(excess)))
+    def limit_wait(self, oldest: Stream) -> float:
+        """Return the seconds of waiting after which requests are overtaken, in the line that begins with `oldest`."""
+        patience = self._patience.get(_client_of(oldest))
+        mean = self.table.mean_streams[oldest.job.request.model]
+        if patience is None or not mean.samples:
+            return math.inf
+        return patience.limit_wait(_age_of(oldest), mean.seconds, self.context.now())
 
     def announced(self, stream: Stream, event: ev.Announce) -> None:
         if event.kind != "stream.cancelled" or stream.error != CLIENT_GONE or stream.caller.pin or stream.state.lost:
             return
-        model, tenant = client = _client_of(stream)
-        if (oldest := self.slot_queue.find_oldest(model, tenant)) is None:
-            return
+        client = _client_of(stream)
         seconds = _age_of(stream)
         waited = seconds - (stream.seconds_since_dispatch() if stream.placement.launch else 0.0)
-        has_output = bool(stream.tokens) and not stream.state.restartable
-        hang_up = HangUp(seconds, waited, has_output, _age_of(oldest), self._count_running(model))
-        before = self._patience.get(client, Patience())
-        patience = self._patience[client] = before.add_hang_up(hang_up, self.context.now())
-        if patience != before and patience.timeout(self.context.now()) < math.inf:
-            self.context.call_soon(self._shed_late_requests, model, tenant, patience)
+        hang_up = HangUp(seconds, waited, has_output=bool(stream.tokens) and not stream.state.restartable)
+        self._patience[client] = self._patience.get(client, Patience()).add_hang_up(hang_up, self.context.now())
 
     def closed(self, stream: Stream) -> None:
         client = _client_of(stream)
@@ -94,35 +81,6 @@ class QueueWatch(StreamObserver):
             self._served.add(client)
             seconds = _age_of(stream) if stream.state.epoch == FIRST and not stream.state.detached else 0.0
             self._patience[client] = self._patience.get(client, Patience()).add_finish(seconds)
-
-    def _shed_late_requests(self, model: str, tenant: Tenant, patience: Patience) -> None:
-        """Refuse those that would start too late, or they would take the engines for the length of a timeout."""
-        if not (waiting := self.slot_queue.list_waiting(model, tenant)):
-            return
-        timeout = patience.timeout(self.context.now())
-        limit = self._limit_wait(model, timeout)
-        seconds_each = self._estimate_wait(QueueKey(model), tenant, patience) / len(waiting)
-        requests_ahead = 0
-        for stream in waiting[:-1]:
-            starts_in_time = _age_of(stream) + requests_ahead * seconds_each <= limit
-            if starts_in_time or not self.slot_queue.refuse(stream, _explain(timeout)):
-                requests_ahead += 1
-
-    def _estimate_wait(self, key: QueueKey, tenant: Tenant, patience: Patience) -> float:
-        """Return 0 until a stream has finished. At the start of a burst, fewer are running than the pool can run."""
-        mean = self.table.mean_streams[key.model]
-        running = max(1, patience.running, self._count_running(key.model))
-        return self.slot_queue.ahead(key, tenant, only_for_slot=True) * mean.seconds / running if mean.samples else 0.0
-
-    def _limit_wait(self, model: str, timeout: float) -> float:
-        mean = self.table.mean_streams[model]
-        return longest_wait(timeout, mean.seconds) if mean.samples else math.inf
-
-    def _count_running(self, model: str) -> int:
-        serving = self.table.candidates().serving(model)
-        endpoints = [] if isinstance(serving, NoRoute) else serving
-        decoders = (endpoint for endpoint in endpoints if endpoint.role is not Role.PREFILL)
-        return sum(min(endpoint.max_running, self.table.load.get(endpoint.launch, 0)) for endpoint in decoders)
 
 
 def _client_of(stream: Stream) -> _Client:
@@ -138,10 +96,3 @@ def _is_next(stream: Stream, youngest: Mapping[str, float]) -> bool:
 
 def _age_of(stream: Stream) -> float:
     return time.time() - stream.started_ms / 1000.0
-
-
-def _explain(timeout: float) -> str:
-    return (
-        f"clients of this API key hang up after {timeout:.0f} s, and the queue is too long for that; "
-        "retry later, or raise the client's timeout"
-    )

@@ -5,8 +5,10 @@ slot holds up only those that wait for the same workers. Admission bounds the qu
 """
 
 import asyncio
+import math
+import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
@@ -71,6 +73,7 @@ class SlotQueue:
         self.slots = slots
         self.preferring: Counter[str] = Counter()
         self.on_shorter: Callable[[], None] = lambda: None
+        self.limit_wait: Callable[[Stream], float] = lambda oldest: math.inf
         self._table = table
         self._queues: dict[str, FairQueue] = {}  # by model
         self._entries: dict[Stream, _Entry] = {}
@@ -92,27 +95,13 @@ class SlotQueue:
     def has(self, stream: Stream) -> bool:
         return stream in self._entries and self._entries[stream].waiter is not None
 
-    def find_oldest(self, model: str, tenant: Tenant) -> Stream | None:
-        return next(self._iterate_waiting(model, tenant), None)
-
-    def list_waiting(self, model: str, tenant: Tenant) -> list[Stream]:
-        """Return the tenant's streams that wait for any free slot, oldest first."""
-        return list(self._iterate_waiting(model, tenant))
-
-    def _iterate_waiting(self, model: str, tenant: Tenant) -> Iterator[Stream]:
-        def is_for_any_slot(other: Hashable) -> bool:
-            return isinstance(other, _Destination) and other.line is Line.SLOT and not other.key.pin
-
-        waiters = self._queues[model].list_waiting(tenant, is_for_any_slot) if model in self._queues else ()
-        return (self._waiting[waiter][0] for waiter in waiters)
-
-    def ahead(self, key: QueueKey, tenant: Tenant, *, only_for_slot: bool = False) -> int:
+    def ahead(self, key: QueueKey, tenant: Tenant) -> int:
         """Count the streams that wait for the same groups, and would start before a new one of the tenant."""
         if (queue := self._queues.get(key.model)) is None:
             return 0
 
         def competes(other: Hashable) -> bool:
-            if not isinstance(other, _Destination) or (only_for_slot and other.line is not Line.SLOT):
+            if not isinstance(other, _Destination):
                 return False
             return (other.key.pin, other.key.adapter) == (key.pin, key.adapter)
 
@@ -136,12 +125,6 @@ class SlotQueue:
                 return []
             waiters.append(entry.waiter)
         return waiters
-
-    def refuse(self, stream: Stream, why: str) -> bool:
-        """Shed a waiting stream's request, unless a choice has started. Return whether the stream has left."""
-        if (waiter := self._entries[stream].waiter) is not None:
-            self.shed(self._find_unstarted_request(waiter), why)
-        return not self.has(stream)
 
     def shed(self, waiters: list[Waiter], why: str) -> None:
         for stream, _ in [self._waiting[waiter] for waiter in waiters]:
@@ -234,7 +217,8 @@ class SlotQueue:
         self._is_wake_scheduled = False
         for queue in list(self._queues.values()):
             blocked: set[Hashable] = set()
-            while (waiter := queue.head(blocked)) is not None:
+            while (oldest := queue.head(blocked)) is not None:
+                waiter = self._choose_in_line(queue, oldest)
                 stream, destination = self._waiting[waiter]
                 if stream.error is not None:  # it was cancelled or timed out, and is about to close
                     self.release(stream)
@@ -245,6 +229,14 @@ class SlotQueue:
                 if waiter in self._waiting:
                     blocked.add(destination)
         self._are_turns_offered = False
+
+    def _choose_in_line(self, queue: FairQueue, oldest: Waiter) -> Waiter:
+        """Pass over the waiters that would start too late for their clients (ADR 40)."""
+        stream, destination = self._waiting[oldest]
+        if destination.line is not Line.SLOT or destination.priority == REPLAY_RANK:
+            return oldest
+        limit = self.limit_wait(stream)
+        return oldest if limit == math.inf else queue.pass_over(oldest, until=(time.time() - limit) * 1000.0)
 
     def _is_worth_trying(self, destination: _Destination) -> bool:
         """Check, without looking at a prompt, whether a slot is free or the workers are gone."""
