@@ -13,7 +13,7 @@ from infctl.config.validation.check import Part
 from infctl.config.validation.values import AbsolutePath, Metadata, PlainText, ServedModel
 from infctl.config.validation.yaml_source import Document, Problem
 from infctl.domain.model import KV_MEMORY_PATH
-from infctl.domain.routing.cache.conversations import CACHE_WAIT_SECONDS
+from infctl.domain.routing.cache.turns import CACHE_WAIT_SECONDS
 
 _DEFAULT_CANARY_TOKENS = 8
 _CANARY_PATH = ("spec", "canary")

@@ -6,7 +6,7 @@ import msgspec
 
 from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy, may_sleep
-from infctl.domain.routing.cache.conversations import CACHE_WAIT_SECONDS
+from infctl.domain.routing.cache.turns import CACHE_WAIT_SECONDS
 from infctl.store.codec import Record
 from infctl.store.records.gpus import FindingRecord, GpuRecord
 from infctl.store.records.images import ImageSpec, PullStatus

@@ -20,3 +20,6 @@ class ConversationReport(msgspec.Struct, frozen=True, array_like=True):
     target: tuple[str, int] | None
     target_until: float
     placements: int
+    misses: int = 0
+    key: str = ""
+    weight: float = 1.0

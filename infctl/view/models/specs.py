@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
-from infctl.domain.routing.cache.conversations import CACHE_WAIT_SECONDS
+from infctl.domain.routing.cache.turns import CACHE_WAIT_SECONDS
 from infctl.store.records.cluster import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
 from infctl.store.records.gpus import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.records.kv_store import KvStore

@@ -46,6 +46,26 @@ async def test_a_system_prompt_counts_once_after_short_first_messages(tmp_path):
         assert samples[RATIO] < 0.6 and max(ttfts) < 5
 
 
+async def test_a_system_prompt_counts_once_after_many_sub_agents(tmp_path):
+    """Each agent forks at each of its steps, and more often than a conversation keeps forks."""
+    system = new_context(CONTEXT)
+    ratios = []
+
+    async def agent(cluster):
+        context = system + new_context(200)
+        for _ in range(20):
+            await watch(cluster.url, body(context + new_context(140), 1))
+            context = context + new_context(70)
+            await watch(cluster.url, body(context, 1))
+            await asyncio.sleep(2)
+        ratios.append((await scrape(cluster.admin))[RATIO])
+
+    async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster:
+        await asyncio.gather(*(agent(cluster) for _ in range(3)))
+    own_tokens = 200 + 20 * 70 + 3 * 200  # with the sub-agents that are still live
+    assert 0.45 < ratios[0] < (CONTEXT + 3 * own_tokens + 500) / 16_000
+
+
 async def test_a_system_prompt_counts_once_after_a_gateway_restart(tmp_path):
     system = new_context(CONTEXT)
     contexts = [system + new_context(400) for _ in range(8)]

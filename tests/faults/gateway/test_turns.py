@@ -1,6 +1,7 @@
 """When live contexts exceed a cache, warm conversations go on and cold ones wait their turn (ADR 36)."""
 
 import asyncio
+import contextlib
 import json
 import time
 from statistics import fmean
@@ -17,7 +18,16 @@ from tests.support.clients.conversations import (
     time_first_token,
 )
 from tests.support.clients.stream_client import body, until, watch
-from tests.support.clusters.conversations import CONTEXT, COSTS, NO_KV_EVENTS, RATIO, SMALL_CACHE, slow_prefill
+from tests.support.clusters.conversations import (
+    CONTEXT,
+    COSTS,
+    NO_KV_EVENTS,
+    RATIO,
+    SMALL_CACHE,
+    WAITING,
+    slow_prefill,
+    with_key,
+)
 from tests.support.clusters.templated import templated
 from tests.support.monitoring.scrape import scrape
 
@@ -25,7 +35,6 @@ pytestmark = [pytest.mark.faults, pytest.mark.simulated, pytest.mark.timeout(600
 CACHE = "--max-total-tokens=32000"  # for nine contexts, and their growth
 HOST_TIER = ("--max-total-tokens=16000", "--enable-hierarchical-cache")
 MAX_WAIT = 30.0
-WAITING = ("infctl_gateway_cache_waiting_streams",)
 INTERACTIVE = {"x-infctl-priority": "interactive"}
 
 
@@ -33,6 +42,22 @@ async def read_json(cluster, *arguments):
     _, output, errors = await cluster.cli(*arguments, "-o", "json")
     assert output, errors
     return json.loads(output)
+
+
+@contextlib.asynccontextmanager
+async def after_thrashing(cluster, headers=None):
+    """More agents make the cache thrash, and leave. A long answer then takes the share of first steps."""
+    async with conversing(cluster.url) as others:
+        others.add(4, CONTEXT, headers=headers)
+        await until(lambda: count_waiting(cluster), 120, "steps wait for their turn")
+    await asyncio.sleep(20)  # until they are no longer live
+    async with in_background(watch(cluster.url, body(new_context(CONTEXT + 300), 600), timeout=600, headers=headers)):
+        await asyncio.sleep(4)
+        yield
+
+
+async def count_waiting(cluster):
+    return sum([(await scrape(admin))[WAITING] for admin in cluster.admins])
 
 
 @pytest.mark.parametrize(
@@ -55,14 +80,14 @@ async def test_most_steps_stay_warm_and_every_agent_gets_its_turn(tmp_path, engi
         assert min(step.cached_share for step in agents.list_later_steps()) > 0.9
         if not has_store:
             cluster.etcd.freeze()
-        began = time.monotonic()
         agents.add(5, CONTEXT)
-        await asyncio.sleep(15)
-        assert agents.list_waiting(5)
-        short = await watch(cluster.url, body(new_context(300), 2))
+        await until(lambda: count_waiting(cluster), 60, "steps wait for their turn")
+        began = time.monotonic()
+        await asyncio.sleep(10)
+        ttft, _ = await time_first_token(cluster.url, body(new_context(300), 2))
         await asyncio.sleep(55)
         cluster.etcd.thaw()
-        assert short.times[0] - began < 15 + 5, "it waits only for the engine's memory, which running steps may fill"
+        assert ttft < 5, "it waits only for the engine's memory, which running steps may fill"
 
         steps = agents.list_later_steps(began)
         assert fmean(step.cached_share for step in steps) >= 0.8
@@ -82,9 +107,8 @@ async def test_operators_see_the_turns_and_can_end_them(tmp_path):
         assert (await scrape(cluster.admin))["infctl_gateway_model_survives_largest_loss", "tiny"] == 0
 
         agents.add(6, CONTEXT)
-        await asyncio.sleep(20)
+        await until(lambda: len(agents.list_waiting(10)) >= 3, 60, "three steps wait for their turn")
         waiting = agents.list_waiting(10)
-        assert len(waiting) >= 3
         assert "waits for its turn" in (await cluster.cli("explain", f"stream/{waiting[0].seen.stream}"))[1]
         report = " ".join((await cluster.cli("doctor"))[1].split())
         assert "live contexts need 1" in report and "--enable-hierarchical-cache" in report
@@ -102,27 +126,56 @@ async def test_operators_see_the_turns_and_can_end_them(tmp_path):
 
 async def test_a_higher_class_gets_the_next_turn_and_a_retry_keeps_its_place(tmp_path):
     async with slow_prefill(tmp_path, 1, CACHE, cache_wait=40.0) as cluster, conversing(cluster.url) as agents:
-        agents.add(8, CONTEXT, headers=INTERACTIVE)
-        async with conversing(cluster.url) as leaving:
+        agents.add(7, CONTEXT, headers=INTERACTIVE)
+        async with contextlib.AsyncExitStack() as stack:
+            leaving = await stack.enter_async_context(conversing(cluster.url))
             leaving.add(1, CONTEXT, headers=INTERACTIVE)
-            await asyncio.gather(agents.wait_for_steps(2), leaving.wait_for_steps(2))
+            await stack.enter_async_context(after_thrashing(cluster, INTERACTIVE))
             agents.add(1, CONTEXT, headers={"x-infctl-priority": "batch"})
             await asyncio.sleep(1)
             agents.add(1, CONTEXT, headers=INTERACTIVE)
             await asyncio.sleep(3)
             batch, interactive = agents.list_waiting(2)
-        await until(lambda: interactive.seen.done, 20, "it has the room of the one that left", exactly=True)
-        assert not batch.seen.times
+            await leaving.stop()
+            await until(lambda: interactive.seen.done, 25, "it has the room of the one that left", exactly=True)
+            assert not batch.seen.times
 
-        request = body(new_context(CONTEXT), 2)
-        timeouts = 0
-        while timeouts < 6:
-            try:
-                await watch(cluster.url, request, timeout=10)
-                break
-            except TimeoutError, aiohttp.ClientError:
-                timeouts += 1
-        assert 1 <= timeouts <= 4
+            request = body(new_context(CONTEXT), 2)
+            timeouts = 0
+            while timeouts < 6:
+                try:
+                    await watch(cluster.url, request, timeout=10)
+                    break
+                except TimeoutError, aiohttp.ClientError:
+                    timeouts += 1
+            assert 1 <= timeouts <= 4
+
+
+async def test_the_key_that_causes_a_shortage_bears_it(tmp_path):
+    async with (
+        slow_prefill(tmp_path, 1, CACHE, keys=("amy", "bob")) as cluster,
+        conversing(cluster.url) as many,
+        conversing(cluster.url) as few,
+    ):
+        many.add(11, CONTEXT, headers=with_key("amy"))
+        await until(lambda: count_waiting(cluster), 120, "steps wait for their turn")
+        await asyncio.sleep(10)
+        few.add(3, CONTEXT, headers=with_key("bob"))
+        await few.wait_for_steps(8)
+        assert max(step.ttft for step in few.steps) < 12, "the prefill of all three, in slices"
+        assert fmean(step.cached_share for step in few.list_later_steps()) > 0.8
+        assert len(many.list_waiting(12)) >= 3
+
+
+async def test_questions_do_not_wait_while_agents_take_turns(tmp_path):
+    async with slow_prefill(tmp_path, 1, CACHE) as cluster, conversing(cluster.url) as agents:
+        agents.add(12, CONTEXT)
+        await until(lambda: count_waiting(cluster), 120, "steps wait for their turn")
+        await asyncio.sleep(10)
+        for _ in range(3):
+            ttft, _ = await time_first_token(cluster.url, body(new_context(2000), 4))
+            assert ttft < 5 and await count_waiting(cluster)
+            await asyncio.sleep(5)
 
 
 @pytest.mark.parametrize(
@@ -158,11 +211,11 @@ async def test_the_autoscaler_counts_contexts_between_two_steps(tmp_path):
 async def test_cancelled_requests_leave_nothing_behind(tmp_path):
     async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster, conversing(cluster.url) as agents:
         agents.add(3, CONTEXT)
-        await agents.wait_for_steps(2)
-        for seconds in (0.3, 0.8, 4.0):  # in slices, held or decoding
-            async with in_background(*(watch(cluster.url, body(new_context(CONTEXT), 500)) for _ in range(5))):
-                await asyncio.sleep(seconds)
-                held = (await scrape(cluster.admin))[WAITING]
+        async with after_thrashing(cluster):
+            for seconds in (0.3, 0.8, 4.0):  # in slices, held or decoding
+                async with in_background(*(watch(cluster.url, body(new_context(CONTEXT), 500)) for _ in range(5))):
+                    await asyncio.sleep(seconds)
+                    held = await count_waiting(cluster)
         await asyncio.sleep(8)
         samples = await scrape(cluster.admin)
         ttft, _ = await time_first_token(cluster.url, body(new_context(CONTEXT), 2))
@@ -171,8 +224,8 @@ async def test_cancelled_requests_leave_nothing_behind(tmp_path):
 
 async def test_long_prompts_of_a_burst_do_not_starve(tmp_path):
     async with slow_prefill(tmp_path, 1, SMALL_CACHE, cache_wait=40.0) as cluster, conversing(cluster.url) as agents:
-        agents.add(4, CONTEXT)
-        await agents.wait_for_steps(2)
+        agents.add(6, CONTEXT)
+        await until(lambda: count_waiting(cluster), 120, "steps wait for their turn")
         for tokens in (8000, 1400, 7000, 1400, 3500, 1400, 5000, 1400):
             agents.add(1, tokens)
             await asyncio.sleep(0.5)
@@ -213,10 +266,10 @@ async def test_an_abandoned_wait_is_forgotten(tmp_path):
     async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster:
         request = body(new_context(CONTEXT), 2)
         async with conversing(cluster.url) as agents:
-            agents.add(4, CONTEXT)
-            await agents.wait_for_steps(2)
-            with pytest.raises(TimeoutError):
-                await watch(cluster.url, request, timeout=3)
+            agents.add(3, CONTEXT)
+            async with after_thrashing(cluster):
+                with pytest.raises(TimeoutError):
+                    await watch(cluster.url, request, timeout=5)
         await asyncio.sleep(150)
         ttft, seen = await time_first_token(cluster.url, request)
         await asyncio.sleep(3)

@@ -5,17 +5,21 @@ wrong answer (R9). Times are monotonic seconds.
 """
 
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from operator import itemgetter
 from statistics import median_low
 
 from infctl.domain.routing.cache.prefix import BLOCK
+from infctl.domain.routing.queues.fair_queue import Tenant
 from infctl.domain.value import replace, value
 
 MAX_CONVERSATIONS = 20_000  # at under a kilobyte each; 200 replicas with full caches hold fewer long ones
-MAX_FORKS = 8  # of one conversation: system prompt, tools, documents and a few subagents
+# A conversation keeps its first forks, for the system prompt, tools and documents, and its last, for sub-agents. Those
+# in between are known from the conversations that left there.
+FIRST_FORKS = 4
+LAST_FORKS = 12
 MAX_PAUSES = 4  # their median ignores one break for a person, and follows a change within three steps
 MAX_PAUSE_SECONDS = 40.0  # with longer ones, a prefill at each step costs less than memory that stands idle
 PAUSES_UNTIL_END = 3.0  # an absence of so many usual pauses, and of
@@ -33,7 +37,8 @@ class Conversation:
 
     A request is open, or the last one ended at `seen_at`. `pauses` are the latest times between two steps. It has had
     room in `home` since `placed_at`, unless it is waiting. Until `target_until`, a gateway may be prefilling it at
-    `target`. `placements` counts the changes of these places.
+    `target`. `placements` counts the changes of these places, and `misses` the steps that found it evicted. `key` and
+    `weight` are those of its API key.
     """
 
     id: int
@@ -50,6 +55,13 @@ class Conversation:
     target: Place | None = None
     target_until: float = 0.0
     placements: int = 0
+    misses: int = 0
+    key: str = ""
+    weight: float = 1.0
+
+    @property
+    def tenant(self) -> Tenant:
+        return Tenant(self.priority, self.key, self.weight)
 
     @property
     def pause(self) -> float:
@@ -88,7 +100,7 @@ class Conversation:
         return replace(step, placed_at=placed_at, waiting_since=waiting_since)
 
     def add_fork(self, fork: Fork) -> Conversation:
-        return replace(self, forks=tuple(sorted({*self.forks, fork}, key=itemgetter(1))[-MAX_FORKS:]))
+        return replace(self, forks=_limit_forks(sorted({*self.forks, fork}, key=itemgetter(1))))
 
     def place_at(self, home: Place, now: float) -> Conversation:
         if home == self.home and self.waiting_since is None:
@@ -114,6 +126,10 @@ class Conversation:
             placed_at=round(self.placed_at + seconds, 2),
             target_until=round(self.target_until + seconds, 2),
         )
+
+
+def _limit_forks(forks: list[Fork]) -> tuple[Fork, ...]:
+    return (*forks[:FIRST_FORKS], *forks[FIRST_FORKS:][-LAST_FORKS:])
 
 
 def count_shared(blocks: Sequence[int], others: Sequence[int], known: int) -> int:
@@ -151,12 +167,21 @@ class Residents:
         return conversation.tokens - max(shared, default=0)
 
     @cached_property
-    def tokens_by_class(self) -> Counter[int]:
-        """The tokens that the returning conversations of each class have to themselves."""
-        tokens: Counter[int] = Counter()
-        for conversation in self.returning:
-            tokens[conversation.priority] += self.count_own(conversation)
-        return tokens
+    def returning_tokens(self) -> int:
+        """The tokens that the returning conversations have to themselves."""
+        return sum(map(self.count_own, self.returning))
+
+    @cached_property
+    def tokens_by_tenant(self) -> dict[Tenant, int]:
+        by_tenant: dict[Tenant, list[Conversation]] = defaultdict(list)
+        for conversation in self.by_id.values():
+            by_tenant[conversation.tenant].append(conversation)
+        return {tenant: Residents(conversations).tokens for tenant, conversations in by_tenant.items()}
+
+    def count_first_steps(self, beside: Conversation) -> int:
+        """Count the tokens of the other open requests that are not known to have a next step soon."""
+        others = (other for other in self.by_id.values() if other.id != beside.id)
+        return Residents(other for other in others if other.is_open and not other.is_returning).tokens
 
     def count_with(self, conversation: Conversation) -> int:
         return self.tokens if conversation.id in self.by_id else self.tokens + self.count_own(conversation)
@@ -184,7 +209,7 @@ class ConversationTable:
 
     def find_forks(self, blocks: Sequence[int], space: int) -> tuple[Fork, ...]:
         keys = enumerate(map(space.__xor__, blocks), 1)
-        return tuple([(key, number * BLOCK) for number, key in keys if key in self._forks][-MAX_FORKS:])
+        return _limit_forks([(key, number * BLOCK) for number, key in keys if key in self._forks])
 
     def list_places(self) -> list[Place]:
         return list(self._by_place)
@@ -224,6 +249,7 @@ class ConversationTable:
             target=placed.target,
             target_until=placed.target_until,
             placements=placed.placements,
+            misses=max(reported.misses, known.misses),
         )
 
     def _remove(self, conversation_id: int) -> None:

@@ -5,9 +5,10 @@ import itertools
 import pytest
 
 from infctl.domain.engine.settings import cache_tokens
-from infctl.domain.routing.cache import conversation_table
+from infctl.domain.routing.cache import conversation_table, turns
 from infctl.domain.routing.cache.conversation_table import Conversation, ConversationTable, Residents
-from infctl.domain.routing.cache.conversations import Cache, Wait, choose_target, list_due, must_wait, repays_move
+from infctl.domain.routing.cache.conversations import Cache, choose_target, repays_move
+from infctl.domain.routing.cache.turns import Shortage, Wait, find_tenants_over_share, is_miss, list_due
 from infctl.domain.value import replace
 
 NOW = 1000.0
@@ -66,17 +67,63 @@ def test_a_move_survives_the_report_of_a_step_that_ran_meanwhile():
     assert (merged.home, merged.tip) == (THERE, 99)
 
 
+def must_wait(conversation, uncached, cache, now):
+    return turns.must_wait(conversation, uncached, cache, find_tenants_over_share(conversation, [cache]), now)
+
+
 def test_only_the_older_half_of_the_lowest_class_gives_way():
     agents = [agent(placed_at=number, priority=int(number >= 6)) for number in range(10)]
-    assert [must_wait(resident, 100, cache(agents), NOW) for resident in agents] == [False] * 6 + [True] * 2 + [
-        False
-    ] * 2
+    assert [resident for resident in agents if must_wait(resident, 100, cache(agents), NOW)] == agents[6:8]
     assert not any(must_wait(resident, 100, cache(agents[1:]), NOW) for resident in agents[1:])
+
+
+@pytest.mark.parametrize(
+    ("at_amy", "at_bob", "weight", "waits"),
+    [(9, 0, 1, False), (6, 3, 1, False), (5, 4, 1, True), (4, 5, 3, False), (8, 1, 0.1, True)],
+)
+def test_a_key_waits_only_beyond_its_share(at_amy, at_bob, weight, waits):
+    agents = [agent(key="amy") for _ in range(at_amy)] + [agent(key="bob", weight=weight) for _ in range(at_bob)]
+    assert must_wait(agent(key="bob", weight=weight), 10_000, cache(agents), NOW) is waits
+
+
+def test_a_share_is_of_all_caches_and_includes_what_other_keys_leave():
+    caches = [cache([agent(key="amy") for _ in range(9)]), cache([agent(key="amy"), agent(key="cat")], place=THERE)]
+    assert not find_tenants_over_share(agent(60_000, key="bob"), caches)
+    assert {tenant.name for tenant in find_tenants_over_share(agent(80_000, key="bob"), caches)} == {"amy"}
+
+
+def test_first_steps_pass_until_they_take_a_tenth():
+    agents = [agent() for _ in range(9)]
+    questions = [agent(7000, pauses=()) for _ in range(3)]
+    waits = [must_wait(questions[count], 7000, cache(agents + questions[:count]), NOW) for count in range(3)]
+    assert waits == [False, False, True]
+
+
+def test_only_repeated_misses_in_an_overfull_cache_show_a_shortage():
+    agents = [agent() for _ in range(11)]
+    assert is_miss(agents[0], 9000, cache(agents))
+    assert not is_miss(agents[0], 9000, cache(agents[:10])), "a flush, or another client"
+    assert not is_miss(agents[0], 500, cache(agents)), "the template has rewritten the end"
+    once = Shortage().add_miss(2.0, NOW)
+    assert not once.prolong(NOW).is_shown(NOW) and not once.add_miss(2.0, NOW + 60).is_shown(NOW + 60)
+    assert once.add_miss(30.0, NOW + 60).is_shown(NOW + 60), "a slow engine"
+    twice = once.add_miss(2.0, NOW + 5)
+    assert twice.prolong(NOW + 30).is_shown(NOW + 50) and not twice.is_shown(NOW + 50)
+
+
+def test_a_prefix_counts_once_with_more_forks_than_a_conversation_keeps():
+    parent = agent(50_000)
+    sub_agents = []
+    for number in range(1, 41):
+        parent = parent.add_fork((number, 1000 * number))
+        sub_agents.append(agent(1000 * number + 100, forks=parent.forks))
+    for live in (sub_agents, sub_agents[-3:], sub_agents[::5]):
+        assert Residents([parent, *live]).tokens == 50_000 + 100 * len(live)
 
 
 def test_a_cold_context_waits_only_if_it_would_displace_a_conversation_that_is_needed_soon():
     agents = [agent() for _ in range(9)]
-    cold = agent(pauses=())
+    cold = agent()
     assert must_wait(cold, 10_000, cache(agents), NOW)
     assert not must_wait(cold, 10_000, cache(agents[1:]), NOW)
     assert not must_wait(cold, 10_000, cache(agents, capacity=0), NOW), "unknown"
@@ -92,7 +139,7 @@ def test_a_wait_counts_the_first_steps_that_its_prefill_would_delay(is_open, sec
     """After a burst, most of a cache's conversations have not come back yet."""
     newcomers = [agent(pauses=(), is_open=is_open) for _ in range(7)]
     full = cache([agent(), agent(), *newcomers])
-    waiting = agent(pauses=(), waiting_since=NOW)
+    waiting = agent(waiting_since=NOW)
     assert must_wait(waiting, 10_000, full, NOW + seconds - 1)
     assert not must_wait(waiting, 10_000, full, NOW + seconds)
 

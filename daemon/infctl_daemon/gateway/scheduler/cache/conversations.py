@@ -1,11 +1,12 @@
 """Follows the conversation of each long request, and exchanges conversations with the other gateways (ADR 36).
 
 Without etcd a gateway goes on with what it knew, and with its own requests. The rules are in
-`domain.routing.cache.conversations`.
+`domain.routing.cache`.
 """
 
 import heapq
 import random
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ import msgspec
 
 from infctl.domain.model import EndpointState
 from infctl.domain.routing.cache.conversation_table import (
+    MAX_PAUSE_SECONDS,
     MAX_STEP_SECONDS,
     Conversation,
     ConversationTable,
@@ -24,6 +26,8 @@ from infctl.domain.routing.cache.conversation_table import (
 )
 from infctl.domain.routing.cache.conversations import Cache, is_costly
 from infctl.domain.routing.cache.prefix import BLOCK, namespace
+from infctl.domain.routing.cache.turns import Shortage, is_miss
+from infctl.domain.routing.selection import NoRoute
 from infctl.domain.value import replace
 from infctl.store.records.conversations import ConversationReport
 from infctl_daemon.gateway.context import GatewayContext
@@ -35,7 +39,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.request import cache_salt
 
 MAX_REPORTED = 256  # in one record, the longest first; about 40 kB
-MAX_COMPARED = 32  # prompts; a prefix that is shared by few of them matters little, and once found it stays known
+MAX_COMPARED = 256  # prompts, of 15 kB at 120,000 tokens; a prefix that was found among them stays known
 RESIDENTS_TTL_SECONDS = 0.5  # conversations also end by time alone
 
 
@@ -43,7 +47,8 @@ RESIDENTS_TTL_SECONDS = 0.5  # conversations also end by time alone
 class Conversations(StreamObserver):
     """`waiting` has our streams that wait for their turn, of which the `due` ones may not wait any longer.
 
-    `leaving` are the draining launches that still get the steps of their warm conversations.
+    `leaving` are the draining launches that still get the steps of their warm conversations. `shortages`
+    has the evidence of thrashing, by model.
     """
 
     context: GatewayContext
@@ -52,6 +57,8 @@ class Conversations(StreamObserver):
     waiting: dict[Stream, None] = field(default_factory=dict)
     due: set[Stream] = field(default_factory=set)
     leaving: set[str] = field(default_factory=set)
+    shortages: dict[str, Shortage] = field(default_factory=dict)
+    _expected: dict[Stream, tuple[Place, int]] = field(default_factory=dict)  # where so many tokens should be cached
     _ids: dict[Stream, int] = field(default_factory=dict)
     _open_ids: set[int] = field(default_factory=set)
     _recent: dict[int, tuple[int, Sequence[int]]] = field(default_factory=dict)  # by id: a namespace and its blocks
@@ -83,10 +90,13 @@ class Conversations(StreamObserver):
         else:
             self._add_to_index(earlier, stream.job, blocks)
             conversation = earlier.begin_step(tip, stream.job.prompt_tokens, now)
-        conversation = replace(self._add_forks(conversation, blocks, space), priority=stream.caller.tenant.priority)
+            self._expect_cached(stream, earlier, blocks)
+        tenant = stream.caller.tenant
+        conversation = self._add_forks(conversation, blocks, space)
+        conversation = replace(conversation, priority=tenant.priority, key=tenant.name, weight=tenant.weight)
         if stream.id:
             self._recent.pop(conversation.id, None)
-            self._recent[conversation.id] = space, blocks
+            self._recent[conversation.id] = space, array("q", blocks)
             if len(self._recent) > MAX_COMPARED:
                 del self._recent[next(iter(self._recent))]
             self._ids[stream] = conversation.id
@@ -107,12 +117,35 @@ class Conversations(StreamObserver):
             tip_index = blocks.index(earlier.tip ^ _make_space(job))
             home.cache.add(blocks[: tip_index + 1], find_namespace(job, home.salt), now)
 
+    def _expect_cached(self, stream: Stream, earlier: Conversation, blocks: Sequence[int]) -> None:
+        """Remember what a step should find cached, unless it is a retry or follows a long pause."""
+        is_prompt = self.context.now() - earlier.seen_at <= MAX_PAUSE_SECONDS
+        tip = earlier.tip ^ _make_space(stream.job)
+        if stream.id and earlier.home and earlier.waiting_since is None and is_prompt and tip != blocks[-2]:
+            self._expected[stream] = earlier.home, (blocks.index(tip) + 1) * BLOCK
+
+    def first_token(self, stream: Stream) -> None:
+        """Count a miss if the context was evicted from its home, or was lost with it and has no room elsewhere."""
+        if stream not in self._expected:
+            return
+        place, tokens = self._expected.pop(stream)
+        conversation = self.of(stream)
+        if conversation is None or tokens <= stream.job.cached:
+            return
+        home = self.find_replica(conversation.home)
+        if home is None or (home.place != place and self.is_ready_or_stalled(place[0])):
+            return
+        if is_miss(conversation, tokens - stream.job.cached, self.describe(home)):
+            self.update(replace(conversation, misses=conversation.misses + 1))
+
     def _add_forks(self, conversation: Conversation, blocks: Sequence[int], space: int) -> Conversation:
         """Add the known forks, and those at which the prompt leaves a recent one. That conversation gets them too."""
         conversation = replace(conversation, forks=self.known.find_forks(blocks, space))
+        shared_blocks = conversation.shared_blocks
         for other_id, (other_space, other_blocks) in self._recent.items():
-            other = self.known.get(other_id) if other_space == space and other_id != conversation.id else None
-            if other is not None and (count := count_shared(blocks, other_blocks, conversation.shared_blocks)):
+            count = count_shared(blocks, other_blocks, shared_blocks) if other_space == space else 0
+            if count and other_id != conversation.id and (other := self.known.get(other_id)) is not None:
+                shared_blocks = count
                 fork = blocks[count - 1] ^ space, count * BLOCK
                 conversation = conversation.add_fork(fork)
                 self.update(other.add_fork(fork))
@@ -142,6 +175,7 @@ class Conversations(StreamObserver):
         if stream not in self._ids:
             return
         self._end_wait(stream)
+        self._expected.pop(stream, None)
         conversation = self.of(stream)
         self._open_ids.discard(self._ids.pop(stream))
         if conversation is not None:
@@ -161,6 +195,15 @@ class Conversations(StreamObserver):
         launch, number = place or ("", 0)
         replicas = self.table.prefixes.get(launch, ())
         return replicas[number] if 0 <= number < len(replicas) else None
+
+    def list_replicas(self, model: str) -> list[Replica]:
+        """List the caches of the model's ready groups."""
+        serving = self.table.candidates().serving(model)
+        endpoints = [] if isinstance(serving, NoRoute) else serving
+        return [replica for endpoint in endpoints for replica in self.table.prefixes[endpoint.launch]]
+
+    def is_short_of_room(self, model: str) -> bool:
+        return model in self.shortages and self.shortages[model].is_shown(self.context.now())
 
     def is_ready_or_stalled(self, launch: str) -> bool:
         """Return whether the launch is ready, or suspect and perhaps only busy.
@@ -192,9 +235,13 @@ class Conversations(StreamObserver):
         """Count, by launch, the tokens of the live contexts that are at home there or wait for room."""
         tokens: Counter[str] = Counter()
         for place in self.known.list_places():
-            if at_home := [other for other in self.known.list_live(place, self.context.now()) if other.home == place]:
-                tokens[place[0]] += Residents(at_home).tokens
+            if demand := self.count_demand(place):
+                tokens[place[0]] += demand
         return tokens
+
+    def count_demand(self, place: Place) -> int:
+        live = self.known.list_live(place, self.context.now())
+        return Residents(other for other in live if other.home == place).tokens
 
     def count_waiting(self) -> Counter[str]:
         """Count, by launch, our streams that wait for room there."""
@@ -218,6 +265,10 @@ class Conversations(StreamObserver):
         for place in filter(None, (before.home, before.target, conversation.home, conversation.target)):
             self._residents.pop(place, None)
         self.known.put(conversation)
+        if conversation.misses > before.misses and (home := self.find_replica(conversation.home)):
+            model = home.endpoint.model
+            prefill_seconds = conversation.tokens / home.expected_rate
+            self.shortages[model] = self.shortages.get(model, Shortage()).add_miss(prefill_seconds, self.context.now())
 
     # exchange with other gateways
     def take_report(self) -> list[ConversationReport]:

@@ -1,18 +1,20 @@
 """Looks up an attempt's prompt in the prefix index, and teaches the index what was sent where."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.cache.conversation_table import Conversation
-from infctl.domain.routing.cache.conversations import MIN_TOKENS, is_costly, must_wait
+from infctl.domain.routing.cache.conversations import MIN_TOKENS, is_costly
 from infctl.domain.routing.cache.prefix import BLOCK, block_hashes
 from infctl.domain.routing.cache.recent_prompts import RecentPrompts
+from infctl.domain.routing.cache.turns import find_tenants_over_share, must_wait, would_displace
 from infctl.domain.routing.moves.slices import RECOVERY_ROUND_SECONDS, is_short_request
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
 from infctl.domain.routing.policies.session import by_session
+from infctl.domain.routing.queues.fair_queue import Tenant
 from infctl.domain.routing.queues.slots import RESERVED_OUTPUT_TOKENS
 from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
@@ -119,7 +121,8 @@ class PrefixLookup:
 
     @property
     def policy(self) -> Policy:
-        return self._policy_for(self, self.home.launch if self.home else "")
+        policy = self._policy_for(self, self.home.launch if self.home else "")
+        return policy if self._conversation is None else partial(_prefer_room, self._would_displace, policy)
 
     def _policy_for(self, prompt: PrefixLookup | _AmongReplicas, home: str) -> Policy:
         policy = partial(by_session, self._session) if self._session else partial(cache_aware, prompt)
@@ -210,7 +213,8 @@ class PrefixLookup:
             replica for replica in replicas if replica.waiting < max(1, replica.endpoint.max_queued // gateways)
         ] or replicas
         if self._conversation is not None:
-            free = [replica for replica in free if not self._must_wait_on(replica, self.state_on(replica))] or free
+            for lacks_room in (self._must_wait_on, self._would_displace_on):
+                free = [replica for replica in free if not lacks_room(replica, self.state_on(replica))] or free
         load = {replica.endpoint.launch: replica.count_requests(self._now) for replica in free}
         home = self.home.endpoint.launch if self.home and self.home in replicas else ""
         policy = self._policy_for(_AmongReplicas(self, replicas), home)
@@ -282,8 +286,25 @@ class PrefixLookup:
             return False
         if not (self._is_followed_on(replica) and self._table.max_cache_wait(replica.endpoint.pool)):
             return False
-        conversation = self._conversation
-        return must_wait(conversation, self.tokens - state.cached, conversations.describe(replica), self._now)
+        if not conversations.is_short_of_room(replica.endpoint.model):
+            return False
+        cache = conversations.describe(replica)
+        return must_wait(self._conversation, self.tokens - state.cached, cache, self._tenants_over_share, self._now)
+
+    @cached_property
+    def _tenants_over_share(self) -> frozenset[Tenant]:
+        assert self._conversation is not None
+        replicas = self._conversations.list_replicas(self._stream.job.request.model)
+        return find_tenants_over_share(self._conversation, list(map(self._conversations.describe, replicas)))
+
+    def _would_displace(self, endpoint: Endpoint) -> bool:
+        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        return replica is not None and self._would_displace_on(replica, state)
+
+    def _would_displace_on(self, replica: Replica, state: CacheState) -> bool:
+        if self._conversation is None or self._is_moving or not self._is_followed_on(replica):
+            return False
+        return would_displace(self._conversation, self.tokens - state.cached, self._conversations.describe(replica))
 
     def _is_followed_on(self, replica: Replica) -> bool:
         """Return whether conversations are followed on this replica.
@@ -359,6 +380,21 @@ def _prefer_home(home: str, policy: Policy, endpoints: Sequence[Endpoint], load:
     A conversation leaves by a move. A policy would send it off cold, or back to the copy that it has left.
     """
     return next((endpoint for endpoint in endpoints if endpoint.launch == home), None) or policy(endpoints, load)
+
+
+def _prefer_room(
+    lacks_room: Callable[[Endpoint], bool], policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]
+) -> Endpoint:
+    """Keep a cold context out of a full cache if another has room and a free slot.
+
+    Nobody waits for that, so an estimate is enough.
+    """
+    choice = policy(endpoints, load)
+    if not lacks_room(choice):
+        return choice
+    free = (endpoint for endpoint in endpoints if load.get(endpoint.launch, 0) < endpoint.max_running)
+    with_room = [endpoint for endpoint in free if not lacks_room(endpoint)]
+    return policy(with_room, load) if with_room else choice
 
 
 class _AmongReplicas:

@@ -1,11 +1,10 @@
-"""Ends the waits for room in a cache: when room appears, or when a pool's `cacheWaitSeconds` are over."""
+"""Ends the waits for room in a cache: with the shortage, when room appears, or after a pool's `cacheWaitSeconds`."""
 
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass
 
-from infctl.domain.routing.cache.conversations import Wait, list_due
-from infctl.domain.routing.selection import NoRoute
+from infctl.domain.routing.cache.turns import Wait, list_due
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.cache.conversations import Conversations
@@ -29,6 +28,7 @@ class Turns:
         while True:
             await asyncio.sleep(TICK_SECONDS)
             self.conversations.renew()
+            self._prolong_shortages()
             by_model: dict[str, list[Stream]] = defaultdict(list)
             for stream in self.conversations.waiting:
                 if stream not in self.conversations.due:
@@ -37,6 +37,13 @@ class Turns:
                 self._release_due(model, streams)
             if by_model:
                 self.slot_queue.offer_turns()
+
+    def _prolong_shortages(self) -> None:
+        conversations = self.conversations
+        for model in filter(conversations.is_short_of_room, conversations.shortages):
+            replicas = conversations.list_replicas(model)
+            if any(0 < replica.cache_tokens < conversations.count_demand(replica.place) for replica in replicas):
+                conversations.shortages[model] = conversations.shortages[model].prolong(self.context.now())
 
     def _release_due(self, model: str, streams: list[Stream]) -> None:
         due_ids = self._find_due(model, streams)
@@ -52,13 +59,11 @@ class Turns:
         Those that wait at other gateways count too, because they need the same engines.
         """
         now = self.context.now()
-        serving = self.table.candidates().serving(model)
-        endpoints = [] if isinstance(serving, NoRoute) else serving
-        replicas = [replica for endpoint in endpoints for replica in self.table.prefixes[endpoint.launch]]
+        replicas = self.conversations.list_replicas(model)
         if not replicas:
             return set()
         rate = min(replica.expected_rate for replica in replicas)
-        pool_limit = min(self.table.max_cache_wait(endpoint.pool) for endpoint in endpoints)
+        pool_limit = min(self.table.max_cache_wait(replica.endpoint.pool) for replica in replicas)
         longest_prefill = max(stream.job.prompt_tokens for stream in streams) / rate
         max_wait = min(WAIT_SHARE * pool_limit, max(pool_limit / 2, pool_limit - SPARE_PREFILLS * longest_prefill))
         live = (other for replica in replicas for other in self.conversations.known.list_live(replica.place, now))
