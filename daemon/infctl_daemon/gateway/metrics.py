@@ -155,7 +155,7 @@ JOURNAL_DROPPED = _counter("journal_dropped_writes", "Journal writes that were d
 # per pool
 POOL_CONTEXTS = _gauge(
     "pool_live_context_ratio",
-    "Tokens of the pool's live conversations over those that its ready caches can keep. Near 1, steps wait for turns.",
+    "Tokens of the pool's live conversations over those that its ready caches can keep. Above 1, steps may take turns.",
     pool=(),
 )
 

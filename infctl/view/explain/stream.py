@@ -84,7 +84,7 @@ def _describe_routing(ctx: PageContext, record: StreamRecord, choice: RoutingCho
 
 def _add_waits(page: Page, choice: RoutingChoice) -> None:
     if choice.turn_seconds:
-        why = "the caches were full of other conversations, which it would have evicted"
+        why = "the caches had begun to thrash, and it would have evicted other conversations"
         page.fact("Turn", f"waited {duration(choice.turn_seconds)}", why)
     if choice.turn_seconds or choice.by == "turn":
         page.step("See how much of the caches live conversations need:", "infctl top pools")

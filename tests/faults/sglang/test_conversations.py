@@ -23,6 +23,8 @@ class Step(NamedTuple):
     messages: list
     answer: str
     cached_share: float
+    id: str
+    seconds: float
 
 
 class Chats:
@@ -33,18 +35,21 @@ class Chats:
         self.tasks = []
 
     async def ask(self, messages, **extra):
-        reply = await self.client.chat.completions.create(
+        response = await self.client.chat.completions.with_raw_response.create(
             model=self.home.model, messages=messages, max_tokens=4, temperature=0, extra_body=extra
         )
+        reply = response.parse()
         details = reply.usage.prompt_tokens_details
-        return reply.choices[0].message.content, (details.cached_tokens if details else 0) / reply.usage.prompt_tokens
+        cached_share = (details.cached_tokens if details else 0) / reply.usage.prompt_tokens
+        return reply.choices[0].message.content, cached_share, response.headers["x-infctl-request-id"]
 
     async def _run(self, chat):
         notes = " ".join(random.Random(chat).choices(WORDS, k=620))
         messages = [{"role": "user", "content": f"Notes {chat}: {notes}. Name a word."}]
         while True:
-            answer, cached_share = await self.ask(messages)
-            self.steps.append(Step(chat, messages, answer, cached_share))
+            sent_at = time.monotonic()
+            answer, cached_share, request_id = await self.ask(messages)
+            self.steps.append(Step(chat, messages, answer, cached_share, request_id, time.monotonic() - sent_at))
             messages = [*messages, {"role": "assistant", "content": answer}, {"role": "user", "content": "More."}]
             await asyncio.sleep(2)
 
@@ -101,12 +106,31 @@ async def test_every_step_is_warm_through_a_restart(home, chats):
     await chats.check_answers(steps[::5])
 
 
+async def read_pool(home):
+    (pool,) = json.loads(await asyncio.to_thread(home.infctl, "top", "pools", "-o", "json"))["items"]
+    return pool["status"]
+
+
+async def test_nobody_waits_while_the_contexts_fit(home, chats):
+    chats.grow_to(12)
+    await chats.wait_for_steps(2)
+    ratio = 0.0
+    while ratio < 0.95:
+        await chats.wait_for_steps(1)
+        ratio = (await read_pool(home))["liveContextRatio"]
+    steps = await chats.end()
+    print(f"{len(steps)} steps found {fmean(step.cached_share for step in steps):.1%} cached, up to {ratio:.0%}")
+    assert min(step.cached_share for step in steps) >= 0.9
+    slowest = max(steps[-24:], key=lambda step: step.seconds)
+    assert "Turn" not in await asyncio.to_thread(home.infctl, "explain", f"stream/{slowest.id}")
+
+
 async def test_most_steps_are_warm_with_contexts_beyond_the_caches(home, chats):
     chats.grow_to(17)
     await chats.wait_for_steps(2)
-    (pool,) = json.loads(await asyncio.to_thread(home.infctl, "top", "pools", "-o", "json"))["items"]
+    pool = await read_pool(home)
     steps = await chats.end()
-    print(f"{len(steps)} steps found {fmean(step.cached_share for step in steps):.1%} cached; {pool['status']}")
-    assert pool["status"]["liveContextRatio"] >= 1.2
+    print(f"{len(steps)} steps found {fmean(step.cached_share for step in steps):.1%} cached; {pool}")
+    assert pool["liveContextRatio"] >= 1.2
     assert fmean(step.cached_share for step in steps) >= 0.8
     await chats.check_answers([step for step in steps if step.chat % 6 == 0][::3])
