@@ -60,6 +60,8 @@ def test_the_readmes_commands_make_a_cluster_and_a_newcomer_gets_its_settings(si
     site.as_amy(CONTROL, POOL)
     assert "/home" not in site.run(CONTROL, "systemctl show -p ExecStart infctl-{cluster,gateway,noded}")
     assert not site.run(CONTROL, "find /home/amy ! -user amy; find /opt/infctl ! -user root")
+    bytecode = "lib/*/site-packages/infctl/__pycache__/__init__.*.pyc"
+    site.run(CONTROL, f"cmp /{PIPX_VENV}/{bytecode} /opt/infctl/*/{bytecode}")  # it was not compiled again
     site.as_amy(WORKER, "sudo infctl cluster upgrade --dry-run; test ! -e .config/infctl")
 
 

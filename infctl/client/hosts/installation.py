@@ -62,7 +62,7 @@ async def provide(on_progress: Callable[[str], None], *, force: bool) -> Path:
         shutil.rmtree(folder, ignore_errors=True)
         await units.run(await asyncio.to_thread(_provide_base, folder), "-I", "-m", "venv", "--without-pip", folder)
         packages = folder / "lib" / _PYTHON / "site-packages"
-        await asyncio.to_thread(_copy, files, packages)
+        await asyncio.to_thread(_copy, files | _list_bytecode(files), packages)
         _write_scripts(python)
         await units.run(python, "-I", "-m", "compileall", "-qj0", packages, check=False)  # the services cannot write
         await units.run(python, "-I", "-c", "import infctl_daemon.gateway.app", user="nobody")
@@ -102,6 +102,17 @@ def _list_files() -> dict[Path, Path]:
     return files
 
 
+def _list_bytecode(files: dict[Path, Path]) -> dict[Path, Path]:
+    """Return what is already compiled of these files. `compileall` keeps it if it is up to date."""
+    bytecode = {_locate_bytecode(name): _locate_bytecode(path) for name, path in files.items() if name.suffix == ".py"}
+    return {name: path for name, path in bytecode.items() if path.is_file()}
+
+
+def _locate_bytecode(source: Path) -> Path:
+    """Unlike importlib, this ignores the user's PYTHONPYCACHEPREFIX, which the services do not have."""
+    return source.parent / "__pycache__" / f"{source.stem}.{sys.implementation.cache_tag}.pyc"
+
+
 def _list_distributions() -> list[importlib.metadata.Distribution]:
     found = {}
     waiting = [Requirement("infctl[otel,etcd]")]
@@ -136,7 +147,9 @@ def _copy(files: dict[Path, Path], folder: Path) -> None:
         copy = folder / name
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(path, copy)
-        copy.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
+        status = path.stat()
+        copy.chmod(0o755 if status.st_mode & 0o100 else 0o644)
+        os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))  # bytecode records the time of its source
 
 
 def _write_scripts(python: Path) -> None:
