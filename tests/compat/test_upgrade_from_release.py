@@ -13,7 +13,7 @@ import pytest_asyncio
 from tests.compat import chat
 from tests.compat.exchanges import exchanges
 from tests.compat.interface import breaks
-from tests.compat.release import JOURNALLED, LAST_RELEASE, PREFIX, REQUEST, ROOT, TODAY, client, lost, running
+from tests.compat.release import JOURNALLED, LAST_RELEASE, PREFIX, RELEASES, REQUEST, ROOT, TODAY, client, lost, running
 from tests.support.clients.stream_client import PATIENCE, Seen, come_back, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
@@ -24,16 +24,28 @@ LEASED = re.compile(
 )  # gone once their owners are
 
 
+def mark_long_if_between(release):
+    """CI runs the oldest and the last. `test_stored_data.py` reads the records of all."""
+    marks = () if release in (RELEASES[0], LAST_RELEASE) else pytest.mark.long
+    return pytest.param(release, marks=marks, id=release.version)
+
+
+@pytest.fixture(scope="module", params=list(map(mark_long_if_between, RELEASES)))
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
 def stream(release):
     return release.fixture("stream.json")
 
 
-@pytest.fixture
-def released_code(release, tmp_path):
-    if not release.export(tmp_path / "release"):
+@pytest.fixture(scope="module")
+def released_code(release, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("release")
+    if not release.export(folder):
         pytest.skip(f"git history does not have {release.commit}; the tests on recorded data cover the upgrade")
-    return tmp_path / "release"
+    return folder
 
 
 def assert_complete(stream, seen):

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(3000)]
 
 ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(2, 10), 1232, 77129))]
+SEEDS = [0, *range(2, 10), 1232, 77129]
 REPEATED_SEED = 1
 
 
@@ -23,6 +23,7 @@ def simulate(*arguments, **env):
     return subprocess.run(command, cwd=ROOT, env=os.environ | env, capture_output=True, text=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_seed_passes(seed):
     result = simulate("--seed", seed)

@@ -35,7 +35,7 @@ def compare(name, folder):
     return infctl, control
 
 
-@pytest.mark.parametrize("name", ["kill", "freeze", *mark_long(*OTHER_FAULTS)])
+@pytest.mark.parametrize("name", ["kill", *mark_long("freeze", *OTHER_FAULTS)])
 def test_clients_notice_no_error(tmp_path, name):
     infctl, control = compare(name, tmp_path)
     assert (infctl.problems, infctl.errors) == ([], {})
@@ -44,6 +44,7 @@ def test_clients_notice_no_error(tmp_path, name):
     assert infctl.longest_pause <= control.longest_pause + 1
 
 
+@pytest.mark.long
 def test_clients_of_a_killed_gateway_come_back(tmp_path):
     infctl, control = compare("kill-gateway", tmp_path)
     assert (infctl.problems, set(infctl.errors)) == ([], {"disconnected"})

@@ -170,8 +170,9 @@ async def interrupt_rollout(cluster: TemplatedCluster, writes: int) -> bool:
     "operation",
     [
         interrupt_drain,
-        interrupt_restart,
-        *(pytest.param(slow, marks=pytest.mark.long) for slow in (interrupt_node_drain, interrupt_rollout)),
+        pytest.param(interrupt_restart, marks=pytest.mark.long),
+        pytest.param(interrupt_node_drain, marks=pytest.mark.long),
+        pytest.param(interrupt_rollout, marks=pytest.mark.long),
     ],
 )
 async def test_daemon_is_killed_after_every_write(cluster: TemplatedCluster, operation: Any, first: int) -> None:
