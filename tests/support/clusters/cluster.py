@@ -29,6 +29,7 @@ from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
 from tests.support.clients.stream_client import until
+from tests.support.clusters.lenient_timers import is_simulated
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.monitoring.log_file import whole_lines
 from tests.support.processes.containers import remove_cgroups
@@ -207,7 +208,8 @@ class Cluster:
             status = await self.get(self.admin + "/v1/status") if self.admin else {"routable": [e.launch for e in good]}
             return good if {e.launch for e in good} <= set(status["routable"]) else None
 
-        interval = max(0.05, timeout / 1200)  # a real engine, which has a long timeout, needs the CPU to start
+        shortest = 0.05 if is_simulated() else 0.2  # on real processes, a poll takes about 10 ms of CPU
+        interval = max(shortest, timeout / 1200)  # a real engine, which has a long timeout, needs the CPU to start
         try:
             return await until(routed, timeout, f"{', '.join(groups)} ready", every=interval)
         except AssertionError as error:

@@ -2,11 +2,11 @@
 
 import json
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
 from tests.simulation.system.kernel import FIRST_PID
-from tests.support.clusters.cluster import BIN
 
 LIMITS = {"stallSeconds": 20, "leaseTtlSeconds": 40}
 SHORT_LEASE = {"stallSeconds": 9, "leaseTtlSeconds": 10}  # for a test that waits for a lease to expire
@@ -26,5 +26,5 @@ def lenient_timers(folder: Path, limits: dict[str, float] = LIMITS, **node: obje
     head = {"apiVersion": "infctl/v1", "limits": limits}
     (folder / "node.yaml").write_text(json.dumps({**head, "kind": "NodeConfig", **node}))
     (folder / "gateway.yaml").write_text(json.dumps({**head, "kind": "GatewayConfig"}))
-    gateway = (str(BIN / "infctl-gateway"), "--config", str(folder / "gateway.yaml"))
+    gateway = (str(Path(sys.executable).with_name("infctl-gateway")), "--config", str(folder / "gateway.yaml"))
     return {"daemon": ("--config", str(folder / "node.yaml")), "gateway": gateway}
