@@ -1,5 +1,6 @@
 """Requests and outputs on which other inference servers have failed their clients."""
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -44,6 +45,19 @@ async def test_unusual_requests(rig, family):
         cases.append(replace(ANSWER, reasoning="", fields={"messages": messages, "continue_final_message": True}))
     for case in cases:
         await check_answers(rig, await rig.ask_sglang(engine, case))
+    await check_added_tool(rig, engine)
+
+
+async def check_added_tool(rig, engine):
+    """A tool that a later item adds is not in the template's list, but its calls are found."""
+    reference = await rig.ask_sglang(engine, CALL)
+    shell, *others = TOOLS
+    added = {"type": "additional_tools", "role": "developer", "tools": [{"type": "function", **shell["function"]}]}
+    messages = [{"role": "system", "content": "You code."}, *reference.request["messages"], added]
+    for stream in (True, False):
+        reply = await rig.ask(reference.request | {"messages": messages, "tools": others}, Responses, stream=stream)
+        assert reply.finish == "tool_calls"
+        assert [json.loads(arguments) for arguments in reply.arguments.values()] == [SHELL.arguments]
 
 
 @gateway_and_engine_parsers
