@@ -13,6 +13,7 @@ DEFAULT_MAX_QUEUED = 4 * ASSUMED_MAX_RUNNING  # SGLang's own queue has no bound
 PROMPT_MARGIN = 6  # SGLang's longest prompt is this much shorter than its longest request
 _EAGLE = ("EAGLE", "EAGLE3", "FROZEN_KV_MTP")
 _ADAPTIVE_RESERVE = 64  # 0.5.23 does not report how far adaptive speculation may raise its draft length
+_DEFAULT_STATE_RATIO = 0.9  # SGLang's memory for recurrent state, as a multiple of that for KV
 
 _SHARED_KV = (
     "hicache_storage_backend",
@@ -63,19 +64,34 @@ def kv_cache_bytes(settings: Settings) -> int:
 def cache_tokens(settings: Settings) -> int:
     """Return how many tokens one scheduler can keep cached; 0 if the engine does not say, or has shared storage.
 
-    The host tier is written through, so it has a copy of what the device has.
+    A host tier has a copy of what the device has, unless it is written back.
     """
     device_tokens = kv_tokens(settings)
     if shares_kv(settings):
         return 0
     if not settings.get("enable_hierarchical_cache"):
         return device_tokens
-    match settings:
-        case {"hicache_size": int(size) | float(size)} if size > 0 and (device_bytes := kv_cache_bytes(settings)) > 0:
-            return int(device_tokens * max(1.0, size * 1e9 / device_bytes))
-        case {"hicache_ratio": int(ratio) | float(ratio)} if not settings.get("hicache_size"):
-            return int(device_tokens * max(1.0, ratio))
-    return 0
+    if not (ratio := _host_ratio(settings)):
+        return 0
+    is_written_back = settings.get("hicache_write_policy") == "write_back"
+    return int(device_tokens * (1 + ratio if is_written_back else max(1.0, ratio)))
+
+
+def has_small_host_tier(settings: Settings) -> bool:
+    """Check whether the host tier fills before the device evicts. SGLang then drops its writes to shared storage."""
+    return settings.get("hicache_host_memory_mode") == "cache" and 0 < _host_ratio(settings) < 1
+
+
+def _host_ratio(settings: Settings) -> float:
+    """Return the host tier's tokens as a multiple of the device's; 0 if the engine does not say."""
+    if size := _read_float(settings, "hicache_size"):
+        device_bytes: float = kv_cache_bytes(settings)
+        if settings.get("uses_mamba_radix_cache"):  # the states take their share; only its budget is reported
+            device_bytes *= 1 + (_read_float(settings, "mamba_full_memory_ratio") or _DEFAULT_STATE_RATIO)
+        return size * 1e9 / device_bytes if device_bytes else 0.0
+    # A scheduler lowers the default ratio to the free memory, and only its own state shows that.
+    ratios = [_read_float(rank, "hicache_ratio") for rank in settings.get("internal_states") or ()]
+    return min(filter(None, ratios), default=_read_float(settings, "hicache_ratio"))
 
 
 def running_limit(settings: Settings, replicas: int) -> int:
@@ -106,6 +122,11 @@ def _draft_reserve(settings: Settings) -> int:
 def _read_int(settings: Settings, name: str) -> int:
     value = settings.get(name)
     return value if isinstance(value, int) else 0
+
+
+def _read_float(settings: Settings, name: str) -> float:
+    value = settings.get(name)
+    return value if isinstance(value, int | float) else 0.0
 
 
 def shares_kv(settings: Settings) -> bool:

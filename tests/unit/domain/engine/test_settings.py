@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from infctl.domain.engine.settings import cache_salt, running_limit, token_limit
+from infctl.domain.engine.settings import cache_salt, cache_tokens, running_limit, token_limit
 
 EAGLE = {
     "speculative_algorithm": "EAGLE",
@@ -51,3 +51,20 @@ def test_groups_that_differ_in_other_settings_share_their_kv(name: str) -> None:
 def test_running_limit_covers_all_ranks(per_rank, replicas, limit):
     states = [{"effective_max_running_requests_per_dp": count} for count in per_rank]
     assert running_limit({"internal_states": states}, replicas) == limit
+
+
+@pytest.mark.parametrize(
+    ("settings", "rank_ratios", "tokens"),
+    [
+        ({}, [0.574], 1000),
+        ({}, [1.8, 1.5], 1500),
+        ({"hicache_write_policy": "write_back"}, [2.0], 3000),
+        ({"hicache_write_policy": "write_back"}, [0.5], 1500),
+        ({"hicache_size": 100, "uses_mamba_radix_cache": True}, [2.0], 2450),
+        ({"hicache_size": 100, "uses_mamba_radix_cache": True, "mamba_full_memory_ratio": 0.25}, [2.0], 3725),
+    ],
+)
+def test_the_host_tier_has_the_size_that_the_schedulers_chose(settings, rank_ratios, tokens):
+    ranks = [{"hicache_ratio": ratio, "memory_usage": {"kvcache": 20.0}} for ratio in rank_ratios]
+    engine = {"max_total_num_tokens": 1000, "enable_hierarchical_cache": True, "hicache_ratio": 2.0}
+    assert cache_tokens(engine | settings | {"internal_states": ranks}) == tokens
