@@ -12,6 +12,7 @@ import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolTransferResult, l3_page_span
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.utils import get_hash_str
+from sglang.srt.runtime_context import get_memory
 
 from infctl_engine import prefill_cost
 from infctl_engine.kv_tier import Settings, Tier
@@ -88,7 +89,9 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
 
         parent_keys = self._keys(name, info.prefix_keys[-1:]) if info and info.prefix_keys else []
         tokens = span if name == _KV else 0
-        saved = self._tier.save(self._keys(name, keys), next(iter(parent_keys), None), tokens, data)
+        needs_parent = name == _KV and get_memory().hicache_host_memory_mode == "buffer_only"  # see `kv_setup`
+        parent = next(iter(parent_keys), None)
+        saved = self._tier.save(self._keys(name, keys), parent, tokens, data, needs_parent=needs_parent)
         return [index < saved for index in range(len(keys))]
 
     def prefilled(self, rid: str, last_key: str) -> None:

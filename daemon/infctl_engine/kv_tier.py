@@ -199,8 +199,19 @@ class Tier:
         self._report(COUNTS, self.counts)
         return loaded
 
-    def save(self, keys: Sequence[str], after: str | None, tokens: int, data: Callable[[int], memoryview]) -> int:
-        """Publish the blocks that follow the key `after`, and return how many leading ones the store now has."""
+    def save(
+        self,
+        keys: Sequence[str],
+        after: str | None,
+        tokens: int,
+        data: Callable[[int], memoryview],
+        *,
+        needs_parent: bool = False,
+    ) -> int:
+        """Publish the blocks that follow the key `after`, and return how many leading ones the store now has.
+
+        With `needs_parent`, publish none if the store lacks that key.
+        """
         saved = 0
         given_up = threading.Event()
 
@@ -222,6 +233,12 @@ class Tier:
             with self._count_failures():
                 try:
                     room = self._writes.call(self._measure_room)
+                    if (
+                        needs_parent
+                        and after
+                        and not self._writes.call(partial(blocks.copies, self._record_path(after)))
+                    ):
+                        return 0
                     stored = self._writes.call(lambda: [blocks.copies(self._record_path(key)) for key in keys])
                     saved = next((index for index, copies in enumerate(stored) if not copies), len(keys))
                     for written in self._writes.run(jobs(room, stored, saved)):

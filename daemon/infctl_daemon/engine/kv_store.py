@@ -1,4 +1,4 @@
-"""Decides whether a launch can use its pool's KV store, and gives the identity of its KV and the engine's flags."""
+"""Decides whether a launch can use its pool's KV store, and gives the identity of its KV and its caches' flags."""
 
 import hashlib
 import json
@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 
-from infctl.domain.engine.flags import flag_name, value_of
+from infctl.domain.engine.flags import count_of, flag_name, value_of
 from infctl.domain.model import Role
 from infctl.store.records.cluster import GroupSpec
 from infctl_daemon.engine.version import Version
@@ -15,6 +15,12 @@ from infctl_engine.kv_tier import Settings
 
 CONFIG = "--hicache-storage-backend-extra-config"
 _CHECKPOINT_LEVEL = "--hybrid-cache-checkpoints-level"
+_HOST_MEMORY_MODE = "--hicache-host-memory-mode"
+_HOST_MEMORY_FRACTION = "--hicache-host-memory-fraction"
+_OWN_HOST_TIER = ("--enable-hierarchical-cache", "--enable-hicache", _HOST_MEMORY_MODE)
+# Of a host's free memory, for the buffers of all its groups. With 256 GB for each GPU, one holds 180,000 tokens of
+# 262 kB. A size in GB cannot follow the model or the free memory, and DeepSeek V4 refuses one.
+_BUFFER_SHARE = 0.2
 _CONFLICTS = (
     "--hicache-storage-backend",
     CONFIG,
@@ -90,8 +96,33 @@ def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
         "infctl": asdict(settings),
     }
     flags = ("--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic", CONFIG, json.dumps(config))
-    # At the default level, a model with recurrent state stores a prompt only when its answer ends. Others ignore it.
-    return flags if value_of(spec.engine_args, _CHECKPOINT_LEVEL) else (*flags, _CHECKPOINT_LEVEL, "3")
+    return *flags, *checkpoint_arguments(spec)
+
+
+def checkpoint_arguments(spec: GroupSpec) -> tuple[str, ...]:
+    """Have a model with recurrent state keep it at the end of each prompt. Other models ignore this.
+
+    By default SGLang keeps only the state after the answer, which a next prompt without the reasoning cannot use.
+    """
+    return () if value_of(spec.engine_args, _CHECKPOINT_LEVEL) else (_CHECKPOINT_LEVEL, "3")
+
+
+def buffer_arguments(spec: GroupSpec, groups: int) -> tuple[str, ...]:
+    """Make host memory a mere buffer before the store, on a host with so many `groups`, unless the spec wants a tier.
+
+    A tier would compete with a store in memory, and drops writes if it is smaller than the device's cache. SGLang
+    ignores the fraction if the spec gives a size or a ratio.
+    """
+
+    def is_set(flag: str) -> bool:
+        return value_of(spec.engine_args, flag) is not None
+
+    has_dcp = any(count_of(spec.engine_args, flag) > 1 for flag in ("--dcp-size", "--decode-context-parallel-size"))
+    refuses_buffer = has_dcp or (spec.pp > 1 and is_set("--enable-unified-memory"))
+    if refuses_buffer or any(map(is_set, _OWN_HOST_TIER)):
+        return ()
+    fraction = () if is_set(_HOST_MEMORY_FRACTION) else (_HOST_MEMORY_FRACTION, f"{_BUFFER_SHARE / groups:.3g}")
+    return _HOST_MEMORY_MODE, "buffer_only", *fraction
 
 
 def is_in_traceback(log: bytes) -> bool:

@@ -30,6 +30,7 @@ FEATURES = {
     "local_media_flag": ("arg_groups/fields/*.py", r"^    allow_local_media_files:"),
     "kv_events": ("disaggregation/kv_events.py", r"^    bind: "),
     "kv_store": ("mem_cache/hicache_storage.py", r"l3_page_span"),
+    "checkpoint_levels": ("arg_groups/fields/*.py", r"^    hybrid_cache_checkpoints_level:"),
 }
 _OPTIONAL_FEATURES = {
     "local_media_flag": "the flag that forbids local media files",
@@ -72,7 +73,7 @@ class _Answer(NamedTuple):
     features: tuple[str, ...] = ()
 
 
-_SIMULATOR = Build(features=("kv_events", "kv_store"))
+_SIMULATOR = Build(features=("kv_events", "kv_store", "checkpoint_levels"))
 _cache: dict[tuple[str, str], _Answer] = {}  # by interpreter and PYTHONPATH
 _image_cache: dict[str, _Answer] = {}
 

@@ -114,6 +114,7 @@ class NodeContext:
     counters: NodeCounters = field(default_factory=NodeCounters)
     stalled: dict[str, bool] = field(default_factory=dict)
     gpu_doubts: dict[str, GpuSuspicion] = field(default_factory=dict)  # by launch
+    starting_groups: set[str] = field(default_factory=set)  # whose engines have yet to take their memory
     kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
     kv_store_failures: dict[str, int] = field(default_factory=dict)  # that a KV store may explain, by launch hash
     errors_without_kv_store: dict[str, str] = field(default_factory=dict)  # of failed starts, by launch hash

@@ -13,6 +13,9 @@ class GpuPort(Protocol):
     def as_indexes(self, names: Sequence[str], *, in_image: bool) -> list[str]:
         """Return indexes for GPUs where that is safe. With UUIDs, SGLang 0.5 loses its fast all-reduce."""
 
+    def count(self) -> int:
+        """Return how many GPUs the host has; 0 if that is unknown."""
+
     def refuse_standby(self, spec: GroupSpec) -> str:
         """Return why no standby may keep the group's GPUs open now, or ""."""
 
@@ -41,6 +44,9 @@ class NoGpus:
 
     def as_indexes(self, names: Sequence[str], *, in_image: bool) -> list[str]:
         return list(names)
+
+    def count(self) -> int:
+        return 0
 
     def refuse_standby(self, spec: GroupSpec) -> str:
         return ""

@@ -40,6 +40,7 @@ class EngineFacts(msgspec.Struct, kw_only=True):
     kv_identity: str = ""  # if it uses the pool's KV store
     cuts_slices: bool = False
     has_recurrent_state: bool = False
+    has_small_host_tier: bool = False
     routes: list[str] = msgspec.field(default_factory=list)  # for clients
     capabilities: list[str] = msgspec.field(default_factory=list)  # once they are proved
     plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing

@@ -28,6 +28,7 @@ class NodeLease(Record, frozen=True, kw_only=True):
     engines_at: str = ""
     version: str = ""
     started_at: str = ""
+    cache_args: bool = False  # it follows those of a `LaunchPlan`; 0.5.0 does not
     # Only 0.5.0 reads these. It gives a node without them no groups, or launches with fewer features.
     content_revisions: bool = False
     kv_events: bool = False
@@ -305,6 +306,7 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     kv_events: bool = False  # the engine publishes KV events to the owner
     engine_plugin: bool = False  # all ranks load it, or they would disagree about a replay
     kv_store: KvStore | None = None  # all ranks use it, or none
+    cache_args: list[str] = msgspec.field(default_factory=list)  # ranks whose caches differ would hang
     kv_slices: bool = False  # only 0.5.0 reads it, and would start its ranks with another page size without it
 
 

@@ -14,6 +14,8 @@ class KvUse(StrEnum):
     UNSUPPORTED = "unsupported"  # its KV layout cannot be stored
     UNSHARED = "unshared"  # no other launch can have its identity
     UNAVAILABLE = "unavailable"  # the last sweep could not use the folder
+    NO_ROOM = "no-room"  # a store in memory has far less than it needs
+    SMALL_HOST_TIER = "small-host-tier"  # so the engine drops writes
     NOT_REUSED_YET = "not-reused-yet"
     NEVER_REUSED = "never-reused"  # although it wrote MANY_TOKENS
     REUSED = "reused"

@@ -9,6 +9,8 @@ from infctl.view.state.contexts import measure_contexts
 from infctl.view.state.snapshot import Snapshot
 
 KEPT_SHARE = 0.8  # of its limit, which a sweep of a full store leaves
+_HIDES_REUSE = (KvUse.UNSHARED, KvUse.UNAVAILABLE, KvUse.NO_ROOM, KvUse.SMALL_HOST_TIER)
+_FREE_MEMORY = "free memory on that host, and check the size and the use of /dev/shm"
 _WARNINGS = {
     KvUse.UNSUPPORTED: (
         "the KV layout of {groups} cannot be stored",
@@ -21,6 +23,11 @@ _WARNINGS = {
     KvUse.UNAVAILABLE: (
         "{groups} cannot use the store's folder",
         "create or mount spec.kvStore.path; the event kvstore.unavailable has the reason",
+    ),
+    KvUse.NO_ROOM: ("the store in memory of {groups} has hardly any room", _FREE_MEMORY),
+    KvUse.SMALL_HOST_TIER: (
+        "the host tier of {groups} is smaller than the GPU's cache, so only a part of the contexts is stored",
+        "add --hicache-host-memory-mode buffer_only to the engineArgs, or enlarge the tier",
     ),
     KvUse.NEVER_REUSED: (
         "nothing was ever reused, although {groups} wrote over {tokens:,} tokens",
@@ -44,7 +51,7 @@ def judge_kv_use(snapshot: Snapshot, pool: str) -> PoolKvUse:
         if endpoint.pool == pool and endpoint.kv_identity and name in snapshot.group_status:
             groups_by_use.setdefault(snapshot.group_status[name].kv_use, []).append(f"group/{name}")
     reused: bool | None = KvUse.REUSED in groups_by_use
-    is_unknown = not groups_by_use or any(use in groups_by_use for use in ("", KvUse.UNSHARED, KvUse.UNAVAILABLE))
+    is_unknown = not groups_by_use or any(use in groups_by_use for use in ("", *_HIDES_REUSE))
     if is_unknown and not reused:
         reused = None
     if reused is not False:
@@ -55,11 +62,7 @@ def judge_kv_use(snapshot: Snapshot, pool: str) -> PoolKvUse:
     for endpoint in snapshot.endpoints.values():
         if endpoint.pool == pool and (shortage := _describe_shortage(snapshot, endpoint)):
             hint = "raise spec.kvStore.sizeMib, or make room in its file system"
-            if endpoint.kv_in_memory:
-                hint = (
-                    "free memory on that host, for example with a lower --hicache-ratio, and check the size of /dev/shm"
-                )
-            return PoolKvUse(reused, shortage, hint)
+            return PoolKvUse(reused, shortage, _FREE_MEMORY if endpoint.kv_in_memory else hint)
     return PoolKvUse(reused)
 
 
@@ -89,7 +92,7 @@ def list_readers(snapshot: Snapshot, group: str) -> frozenset[str]:
     """Return the groups that would find the contexts of this one in the store."""
     endpoint = snapshot.endpoints[group]
     status = snapshot.group_status.get(group)
-    is_broken = status is None or status.kv_use in (KvUse.UNSUPPORTED, KvUse.UNSHARED, KvUse.UNAVAILABLE)
+    is_broken = status is None or status.kv_use in (KvUse.UNSUPPORTED, *_HIDES_REUSE)
     if not endpoint.kv_identity or is_broken or _describe_shortage(snapshot, endpoint):
         return frozenset()
     sharers = _list_sharers(snapshot, endpoint)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+from shutil import _ntuple_diskusage as DiskUsage
 
 import pytest
 
@@ -12,6 +13,7 @@ from infctl.store.records.kv_store import folder_of
 from infctl_daemon.engine.sim.model import write_model
 from infctl_engine.kv_setup import PAGE_TOKENS
 from tests.simulation.scenario import SCALED_COSTS
+from tests.simulation.system import files
 from tests.support.clients.readapi import address
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
@@ -49,6 +51,8 @@ async def test_no_store_makes_a_pause_longer(tmp_path):
     assert without.planned == pytest.approx(without.back, rel=0.25)
     stored = await recover(tmp_path / "store", {})
     assert max(stored.back, stored.planned) < without.back / 4 and stored.bystander_pause < 1
+    buffered = await recover(tmp_path / "buffer", {}, "--sim-host-memory-bytes", "2e10")  # for under half a context
+    assert buffered.back < without.back / 2 and buffered.bystander_pause < 1
     for name, store, flags in (
         ("partial", {"sizeMib": 11_000}, ()),
         ("empty", {"sizeMib": 1}, ()),
@@ -109,6 +113,42 @@ async def test_store_in_memory_goes_with_its_pool(tmp_path):
         code, out, err = await cluster.cli("delete", "group/a", "--force", "--confirm", "a")
         assert code == 0, out + err
         await until(lambda: not folder.exists(), 60, "the folder is removed")
+
+
+async def read_kv_status(cluster):
+    return json.loads((await cluster.cli("kv", "status", "-o", "json"))[1])["items"][0]["status"]
+
+
+@pytest.mark.parametrize("free_share", [0.06, 0])
+async def test_store_in_memory_grows_back_but_not_while_an_engine_restarts(tmp_path, monkeypatch, free_share):
+    async def limit_after_sweeps(free_bytes):
+        """In MiB, which hides the few blocks that the store has."""
+        monkeypatch.setattr(files, "_DISK", DiskUsage(total=2**42, used=0, free=8 * 2**30 + free_bytes))
+        await asyncio.sleep(25)
+        return (await read_kv_status(cluster))["contents"]["limit"] // 2**20
+
+    little = int(free_share * 2**30)
+    monkeypatch.setattr(files, "_DISK", DiskUsage(total=2**42, used=0, free=8 * 2**30 + little))
+    async with running(tmp_path, "ab", tp=1, pool=IN_MEMORY, restart={"firstDelaySeconds": 30}) as cluster:
+        assert await limit_after_sweeps(little) == little // 2**20
+        assert "has hardly any room" in (await cluster.cli("doctor", "-o", "json"))[1]
+        (before,) = await cluster.ready("a")
+        (await cluster.rank("a", 0)).kill()
+        assert await limit_after_sweeps(2**40) == little // 2**20
+        await cluster.ready("a", above=before.generation)
+        assert await limit_after_sweeps(2**40) == 1024
+        assert not (await read_kv_status(cluster))["warning"]
+
+
+async def test_host_memory_is_a_shared_buffer_unless_a_group_asks_for_a_tier(tmp_path):
+    flags = ("--sim-host-memory-bytes", "1e7")  # the device's cache has 1.28e7
+    own = {"a": ("--enable-hierarchical-cache",)}
+    async with running(tmp_path, "ab", tp=1, sim=flags, own=own, pool=pool_with_store(tmp_path)) as cluster:
+        a, b = [await (await to_engine(cluster, group, "/server_info", method="GET")).json() for group in "ab"]
+        assert (a["hicache_host_memory_mode"], b["hicache_host_memory_mode"]) == ("cache", "buffer_only")
+        assert b["internal_states"][0]["hicache_ratio"] == pytest.approx(0.1 / 1.28)
+        await asyncio.sleep(5)
+        assert "the host tier of group/a is smaller" in (await read_kv_status(cluster))["warning"]
 
 
 async def test_folder_outlives_the_groups_and_goes_with_its_pool(tmp_path):

@@ -164,7 +164,8 @@ async def test_members_use_store_from_plan(tmp_path):
         await cluster.store.put(cluster.keys.group_spec("g"), encode(cluster.spread(over="ab")))
         identity = (await cluster.ready("g")).kv_identity
         for daemon in cluster.daemons.values():
-            assert identity and identity in " ".join(psutil.Process(daemon.part("g")[0].pid).cmdline())
+            command = " ".join(psutil.Process(daemon.part("g")[0].pid).cmdline())
+            assert identity and identity in command and "buffer_only" in command
 
 
 async def test_store_in_memory_outlives_engines_and_goes_with_the_server(tmp_path):

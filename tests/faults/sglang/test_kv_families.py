@@ -6,13 +6,15 @@ import json
 import re
 import subprocess
 from collections import Counter
-from functools import partial
 from pathlib import Path
 
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
+from infctl.store.records.kv_store import folder_of
+from infctl_engine.kv_sweep import Order, sweep
 from infctl_engine.kv_tier import COUNTS
+from infctl_engine.slices import MAX_PREFILL
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.conversations import NO_KV_EVENTS
@@ -26,6 +28,8 @@ pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1800)]
 
 ARCHITECTURES = {"llama": "llama", "gemma3": "gemma3_causal", "lfm2": "lfm2"}
 FLAGS = ("--max-mamba-cache-size", "64", "--chunked-prefill-size", "512")
+SMALL_BUFFER = ("--hicache-ratio", "0.15")  # 3,000 tokens, as on a host that is short of memory
+HOST_TIER = ("--enable-hierarchical-cache",)
 PROMPT_TOKENS = 650
 KILL_AT = 1500  # after several checkpoints, and in a context so long that they come after each sixteenth of it
 OUTPUT_TOKENS = 2100
@@ -89,15 +93,52 @@ async def check_gap_is_filled(cluster, path):
     away = path.rename(path.with_name("away"))
     await watch(cluster.url, body(prompt[:300], 1), group="a")
 
-    async def has_grown(name, by):
-        return (await read_counts(cluster, "a"))[name] >= before[name] + by
+    async def has_failed():
+        return (await read_counts(cluster, "a"))["unavailable"] > before["unavailable"]
 
-    await until(partial(has_grown, "unavailable", 1), 60, "the write fails")
+    await until(has_failed, 60, "the write fails")
     away.rename(path)
     for end in (600, 900, 1200):
         await watch(cluster.url, body(prompt[:end], 1), group="a")
-    await until(partial(has_grown, "written", 1152), 60, "all turns are stored")
+    await wait_until_written(cluster, before["written"] + 1152)
     assert (await watch(cluster.url, body(prompt, 1), group="b")).cached >= 900
+
+
+async def check_deleted_prefix_is_stored_again(cluster, path):
+    """The store is emptied between two turns, while the engine keeps the conversation cached."""
+    prompt = prompt_of("deleted", 1000)
+    await store_prompt(cluster, prompt[:300])
+    sweep(Order(str(folder_of(str(path), "default", "tiny")), clean=True, drop=["*"]))
+    before = (await read_counts(cluster, "a"))["written"]
+    for end in (450, 600, 750, 900):
+        await watch(cluster.url, body(prompt[:end], 1), group="a")
+    await wait_until_written(cluster, before + 896)
+    assert (await watch(cluster.url, body(prompt, 1), group="b")).cached >= 750
+
+
+async def wait_until_written(cluster, tokens):
+    async def is_written():
+        return (await read_counts(cluster, "a"))["written"] >= tokens
+
+    await until(is_written, 60, f"{tokens} tokens are stored")
+
+
+async def store_prompt(cluster, prompt):
+    before = (await read_counts(cluster, "a"))["written"]
+    await watch(cluster.url, body(prompt, 1), group="a")
+    await wait_until_written(cluster, before + len(prompt) - len(prompt) % 64)
+
+
+async def check_slices_load_more_than_the_buffer_holds(cluster):
+    await store_prompt(cluster, prompt := prompt_of("long", 3900))
+    sampling = {"max_new_tokens": 1, "custom_params": {MAX_PREFILL: 64}}
+    request = {"input_ids": prompt, "sampling_params": sampling, "cache_salt": (await cluster.endpoint("b")).cache_salt}
+    found = []
+    for _ in range(2):
+        answer = await (await to_engine(cluster, "b", "/generate", request)).json()
+        found.append(answer["meta_info"]["cached_tokens"])
+    print(f"two slices found {found} of {len(prompt)} tokens")
+    assert 2000 < found[0] < 3000 and found[1] > 3500
 
 
 async def check_crash(cluster):
@@ -127,36 +168,47 @@ async def check_crash(cluster):
 
 
 @pytest.mark.parametrize(
-    ("family", "page_size", "checks"),
+    ("family", "page_size", "flags", "checks"),
     [
-        pytest.param("lfm2", 1, [check_move, check_crash], id="lfm2"),
-        pytest.param("gemma3", 64, [check_move], id="gemma3-move"),
-        pytest.param("gemma3", 64, [check_crash], id="gemma3-crash", marks=pytest.mark.long),
-        pytest.param("llama", 64, [check_move, check_crash], id="llama", marks=pytest.mark.long),
+        pytest.param("lfm2", 1, SMALL_BUFFER, [check_move, check_crash], id="lfm2"),
+        pytest.param(
+            "gemma3", 64, SMALL_BUFFER, [check_move, check_slices_load_more_than_the_buffer_holds], id="gemma3-move"
+        ),
+        pytest.param("gemma3", 64, (), [check_crash], id="gemma3-crash", marks=pytest.mark.long),
+        pytest.param("llama", 64, HOST_TIER, [check_move, check_crash], id="llama", marks=pytest.mark.long),
     ],
 )
-async def test_crash_and_move_find_the_context(tmp_path, family, page_size, checks):
+async def test_crash_and_move_find_the_context(tmp_path, family, page_size, flags, checks):
     (path := tmp_path / "kv").mkdir()
-    async with serve_family(tmp_path, family, pool_with_store(path)) as cluster:
+    async with serve_family(tmp_path, family, pool_with_store(path), *flags) as cluster:
         assert (await (await to_engine(cluster, "a", "/server_info", method="GET")).json())["page_size"] == page_size
         await check_gap_is_filled(cluster, path)
+        await check_deleted_prefix_is_stored_again(cluster, path)
         for check in checks:
             await check(cluster)
 
 
 @pytest.mark.long
-async def test_move_finds_recurrent_state_without_store(tmp_path):
+async def test_steps_and_move_find_recurrent_state_without_store(tmp_path):
     async with serve_family(tmp_path, "lfm2", {}) as cluster:
+        prompt = prompt_of("steps", 1300)
+        steps = [await watch(cluster.url, body(prompt[:end], 20), group="a") for end in (1100, 1200, 1300)]
+        assert [step.cached for step in steps[1:]] == [1100, 1200]  # although no prompt has the answer before it
         await check_move(cluster)
 
 
 @pytest.mark.long
 async def test_move_finds_a_context_that_the_gateway_did_not_know(tmp_path):
-    async with serve_family(tmp_path, "llama", {}, *NO_KV_EVENTS) as cluster:
+    little_memory = ("--hicache-host-memory-fraction", "0.0001")
+    async with serve_family(tmp_path, "llama", {}, *NO_KV_EVENTS, *HOST_TIER, *little_memory) as cluster:
+        (log,) = (cluster.folder / "node/logs").glob("b-*.log")
+        host_tokens = int(re.search(r"KV host pool: (\d+) tokens", log.read_text())[1])
+        endpoint = await cluster.endpoint("b")
+        print(f"the host tier has {host_tokens} tokens, and the endpoint {endpoint.cache_tokens}")
+        assert endpoint.cache_tokens == pytest.approx(max(host_tokens, endpoint.kv_tokens), rel=0.01)
         prompt = prompt_of("known", 3000)
         sampling = {"temperature": 0, "max_new_tokens": 1}
         await to_engine(cluster, "b", "/generate", {"input_ids": prompt, "sampling_params": sampling})
-        (log,) = (cluster.folder / "node/logs").glob("b-*.log")
         logged = len(log.read_text())
         request = body(prompt, 400)
         seen = Seen()

@@ -11,7 +11,7 @@ from infctl.client.local.cluster import specs_of
 from infctl.client.local.plan import Engine, Layout
 from infctl.client.serve.arguments import read_arguments
 from infctl.client.serve.plan import make_plan
-from infctl_daemon.engine import argv, kv_events
+from infctl_daemon.engine import argv, kv_events, kv_store
 from infctl_daemon.engine.version import FEATURES
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang_1
 
@@ -41,8 +41,9 @@ def under_infctl(words, folder):
     (pool,) = specs_of([plan.document])
     (folder / "keys.yaml").write_bytes(argv.key_file("client", "admin"))
     launch = {"revision": "r", "launch": "a-1", "port": 20000, "rendezvous": 20260, "config": folder / "keys.yaml"}
-    command = argv.build(pool.roles["unified"].template, served_model=plan.model, features=list(FEATURES), **launch)
-    return [*command.argv[3:], *kv_events.arguments(Path("/run/inproc"))]
+    spec = pool.roles["unified"].template
+    command = argv.build(spec, served_model=plan.model, features=list(FEATURES), **launch)
+    return [*command.argv[3:], *kv_events.arguments(Path("/run/inproc")), *kv_store.checkpoint_arguments(spec)]
 
 
 def read_documented_settings():

@@ -18,10 +18,12 @@ import pytest
 
 from infctl.adapters.kv_folder import KvFolderUnusable
 from infctl.adapters.kv_folder import sweep as sweep_in_child
-from infctl.store.records.cluster import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.records.cluster import GroupSpec, Host, NodeLease, PoolSpec, RoleSpec
 from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.engine import kv_store
+from infctl_daemon.engine.version import Build
+from infctl_daemon.node.launch.kv_store import choose_cache_args
 from infctl_engine import host_memory, kv_blocks, kv_tier
 from infctl_engine.cost_curve import CostCurve
 from infctl_engine.kv_sweep import Order, sweep
@@ -237,7 +239,7 @@ def test_ranks_share_the_room(folder):
     assert save(Tier(settings, CostCurve(), writers=2)) == 2
 
 
-def test_store_in_memory_is_sized_once_and_yields_to_the_host(folder, monkeypatch):
+def test_store_in_memory_keeps_its_limit_and_yields_to_the_host(folder, monkeypatch):
     def set_available(blocks):
         monkeypatch.setattr(host_memory, "available_bytes", lambda: blocks * FILE)
 
@@ -385,6 +387,38 @@ def test_old_engine_and_unpaged_prefill_get_no_store():
     assert "1.0.1" in kv_store.why_not(SPEC, ())
     assert "--page-size" in kv_store.why_not(prefill, ["kv_store"])
     assert not kv_store.why_not(msgspec.structs.replace(prefill, engine_args=["--page-size=32"]), ["kv_store"])
+
+
+@pytest.mark.parametrize(
+    ("own", "added"),
+    [
+        ("--hicache-ratio 0.5", "--hicache-host-memory-mode buffer_only --hicache-host-memory-fraction 0.025"),
+        ("--hicache-host-memory-fraction=0.5", "--hicache-host-memory-mode buffer_only"),
+        ("--hicache-host-memory-mode cache", ""),
+        ("--enable-hierarchical-cache", ""),
+        ("--dcp-size 2", ""),
+    ],
+)
+def test_the_buffer_yields_to_the_specs_flags(own, added):
+    spec = msgspec.structs.replace(SPEC, engine_args=own.split())
+    assert " ".join(kv_store.buffer_arguments(spec, groups=8)) == added
+
+
+@pytest.mark.parametrize(
+    ("features", "own", "is_member_new", "added"),
+    [
+        (["checkpoint_levels"], [], True, ("--hybrid-cache-checkpoints-level", "3")),
+        (["checkpoint_levels"], ["--hybrid-cache-checkpoints-level=2"], True, ()),
+        (["checkpoint_levels"], [], False, ()),
+        ([], [], True, ()),
+    ],
+)
+def test_checkpoint_level_needs_an_engine_and_daemons_that_know_it(features, own, is_member_new, added):
+    spec = msgspec.structs.replace(SPEC, engine_args=own, hosts=[Host(node="n1"), Host(node="n2")])
+    member = NodeLease(node="n2", boot_id="b", incarnation="i", cache_args=is_member_new)
+    context = SimpleNamespace(cluster=SimpleNamespace(nodes={"n2": member}))
+    launch = SimpleNamespace(spec=spec, plan=None, kv_identity="")
+    assert choose_cache_args(context, launch, Build(features=features)) == added
 
 
 def test_the_option_makes_groups_outdated_and_its_absence_changes_no_hash():

@@ -63,7 +63,11 @@ class Options:
     kv_cache_dtype: str = "auto"
     hierarchical_cache: bool = False
     keeps_no_prefix: bool = False
-    hicache_ratio: float = 2.0
+    hicache_ratio: float | None = None
+    hicache_host_memory_mode: str = "cache"
+    hicache_host_memory_fraction: float = 0.8
+    hicache_write_policy: str = "write_through"
+    host_memory_bytes: float = math.inf
     hicache_size: int = 0
     hicache_storage_backend: str | None = None
     kv_store_config: str | None = None
@@ -145,13 +149,36 @@ class Options:
         return self.kv_bytes_per_token / max(1, self.world_size // self.attn_dp_size)
 
     @property
+    def is_buffer_only(self) -> bool:
+        return self.hicache_host_memory_mode == "buffer_only"
+
+    @property
+    def requested_host_ratio(self) -> float:
+        return self.hicache_ratio or (1.2 if self.is_buffer_only else 2.0)
+
+    @property
+    def host_ratio(self) -> float:
+        """As in SGLang, the default shrinks to the free memory."""
+        if self.hicache_ratio or self.hicache_size or not self.hierarchical_cache:
+            return self.requested_host_ratio
+        bytes_per_gpu = self.host_memory_bytes * self.hicache_host_memory_fraction / len(self.ranks)
+        return min(self.requested_host_ratio, bytes_per_gpu / (self.max_total_tokens * self.token_bytes_per_gpu))
+
+    @property
     def host_tokens(self) -> int:
-        """The size of each attention rank's host tier; 0 without one."""
+        """The size of each attention rank's host tier or buffer; 0 without one."""
         if not self.hierarchical_cache:
             return 0
         if self.hicache_size > 0:
             return int(self.hicache_size * 1e9 / self.token_bytes_per_gpu)
-        return int(self.max_total_tokens * self.hicache_ratio)
+        return int(self.max_total_tokens * self.host_ratio)
+
+    @property
+    def host_cache_tokens(self) -> int:
+        """How many tokens stay cached with the host tier, including the device's; 0 without a tier."""
+        if self.is_buffer_only or not self.hierarchical_cache:
+            return 0
+        return self.host_tokens + (self.max_total_tokens if self.hicache_write_policy == "write_back" else 0)
 
     def prefill_seconds(self, start: int, end: int) -> float:
         """Return the time to compute the tokens from `start` to `end`. A token's cost is linear in its position."""
@@ -207,8 +234,11 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--disable-radix-cache", action="store_true")
     engine.add_argument("--dtype", default="auto", help="only reported")
     engine.add_argument("--kv-cache-dtype", default="auto", help="only reported")
-    engine.add_argument("--enable-hierarchical-cache", action="store_true", help="a host tier, written through")
-    engine.add_argument("--hicache-ratio", type=float, default=2.0, help="the host tier over --max-total-tokens")
+    engine.add_argument("--enable-hierarchical-cache", action="store_true", help="a host tier")
+    engine.add_argument("--hicache-ratio", type=float, help="the host tier over --max-total-tokens")
+    engine.add_argument("--hicache-host-memory-mode", choices=("cache", "buffer_only"), default="cache")
+    engine.add_argument("--hicache-host-memory-fraction", type=float, default=0.8, help="of --sim-host-memory-bytes")
+    engine.add_argument("--hicache-write-policy", default="write_through")
     engine.add_argument("--hicache-size", type=int, default=0, help="GB for each GPU; overrides --hicache-ratio")
     engine.add_argument("--hicache-storage-backend", help="only reported")
     engine.add_argument("--hicache-storage-backend-extra-config", help="JSON; only infctl's own backend is simulated")
@@ -233,6 +263,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     sim.add_argument("--sim-keep-no-prefix", action="store_true", help="although it reports a prefix cache")
     sim.add_argument("--sim-kv-bytes-per-token", type=int, default=_TOKEN_BYTES, help="on all GPUs together")
+    sim.add_argument("--sim-host-memory-bytes", type=float, default=math.inf, help="what is free for a host tier")
     sim.add_argument("--sim-host-read-rate", type=float, default=_PCIE_RATE, help="bytes a second to each GPU")
     sim.add_argument("--sim-store-read-rate", type=float, default=math.inf, help="bytes a second from the KV store")
     sim.add_argument("--sim-decode-seconds", type=float, default=0.05, help="one decode step of the batch")
@@ -358,6 +389,10 @@ def parse(argv: Sequence[str]) -> Options:
         hierarchical_cache=args.enable_hierarchical_cache,
         keeps_no_prefix=args.sim_keep_no_prefix,
         hicache_ratio=args.hicache_ratio,
+        hicache_host_memory_mode=args.hicache_host_memory_mode,
+        hicache_host_memory_fraction=args.hicache_host_memory_fraction,
+        hicache_write_policy=args.hicache_write_policy,
+        host_memory_bytes=args.sim_host_memory_bytes,
         hicache_size=args.hicache_size,
         hicache_storage_backend=args.hicache_storage_backend,
         kv_store_config=args.hicache_storage_backend_extra_config,

@@ -63,6 +63,7 @@ class Membership:
             incarnation=os.urandom(4).hex(),
             engines_at=engines_at,
             version=__version__,
+            cache_args=True,
             content_revisions=True,
             kv_events=True,
             models=True,

@@ -200,6 +200,10 @@ class GpuWatch:
             return list(names)
         return as_indexes(sample.gpus, names)
 
+    def count(self) -> int:
+        sample = self._sources.last
+        return len(sample.gpus) if sample else 0
+
     def refuse_standby(self, spec: GroupSpec) -> str:
         """A GPU that is open cannot be reset, and a check needs it for itself."""
         pcis = self._standby_gpus(spec)

@@ -31,6 +31,7 @@ from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 SLOW_STEP_SECONDS = 0.05
 HELD_RETRY_SECONDS = 15.0  # between looks at what holds up a retry; each one writes the status
 _NO_LAUNCH = (Phase.IDLE, Phase.BACKOFF, Phase.FAILED)
+_STARTING = (Phase.ENDING, Phase.BACKOFF, Phase.CLAIMING, Phase.SPAWNING, Phase.LOADING)
 
 
 def restart_policy(spec: GroupSpec) -> RestartPolicy:
@@ -283,6 +284,10 @@ class GroupLoop:
     def publish_status(self) -> None:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
         cluster = self._context.cluster
+        if self.state.phase in _STARTING:
+            self._context.starting_groups.add(self.name)
+        else:
+            self._context.starting_groups.discard(self.name)
         owner = cluster.owners.get(self.name, self._context.node)
         has_new_owner = owner != self._context.node and owner in cluster.nodes
         if not cluster.listed or self.name not in cluster.watched or has_new_owner:

@@ -66,6 +66,7 @@ async def learn_settings(launch: Launch, inherited_env: Mapping[str, str], timeo
     launch.prefix_cache = not settings.get("disable_radix_cache")
     launch.cache_tokens = engine_settings.cache_tokens(settings) if launch.prefix_cache else 0
     launch.kv_cache_bytes = engine_settings.kv_cache_bytes(settings)
+    launch.has_small_host_tier = engine_settings.has_small_host_tier(settings)
     launch.has_recurrent_state = bool(settings.get("uses_mamba_radix_cache"))
     launch.engine_stages = _read_stages(settings)
     launch.token_limit = engine_settings.token_limit(settings)

@@ -35,8 +35,9 @@ CREATE_DEADLINE = 60.0
 COUNT_INTERVAL = 1.0
 CAPACITY_CHANGE = 0.1  # a smaller one is not worth a write to etcd
 REPORT_BYTES = 64 * 1024
-MEMORY_RATIO = 2  # of the GPUs' KV: the running contexts, and as many between two steps; SGLang's host tier has as much
+MEMORY_RATIO = 2  # of the GPUs' KV: the running contexts, and as many between two steps
 MIN_MEMORY_BYTES = 2**30  # SGLang rounds the size of a small cache to nothing
+MIN_MEMORY_SHARE = 0.1  # of that size; with less, most contexts of a crashed group are computed again
 MAX_FAILED_STARTS = 2  # failed starts with the store before one is tried without it
 
 
@@ -61,6 +62,20 @@ async def arguments(context: NodeContext, launch: Launch, build: Build, warn: Ca
     replicas = spec.dp * attention_ranks(spec.engine_args)
     settings = Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout, replicas)
     return kv_store.arguments(spec, settings)
+
+
+def choose_cache_args(context: NodeContext, launch: Launch, build: Build) -> tuple[str, ...]:
+    """Return further arguments for the engine's caches, with or without a store. The owner chooses for all hosts."""
+    spec = launch.spec
+    if launch.plan is not None:
+        return tuple(launch.plan.cache_args)
+    members = [context.cluster.nodes.get(host.node) for host in spec.placement[1:]]
+    if not all(member and member.cache_args for member in members):
+        return ()
+    if launch.kv_identity:
+        room_for_groups = context.gpus.count() // spec.ranks_per_host  # more may follow
+        return kv_store.buffer_arguments(spec, groups=max(1, len(context.cluster.specs), room_for_groups))
+    return kv_store.checkpoint_arguments(spec) if "checkpoint_levels" in build.features else ()
 
 
 async def _create_folder(context: NodeContext, launch: Launch) -> str:
@@ -152,19 +167,26 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
 async def _sweep_for_ever(context: NodeContext, launch: Launch) -> None:
     """Report when the folder fails and recovers.
 
-    A store in memory is sized once for each launch, when that has allocated its own memory. So it cannot grow into what
-    a crashed engine has freed, and needs again.
+    A store in memory is sized when the launch has allocated its own memory, and again at each sweep. While an engine
+    of this host restarts, the store cannot grow into the memory that this has freed, and needs again.
     """
     group = launch.spec.name
+
+    def may_grow() -> bool:
+        return launch.kv_store_limit is None or context.starting_groups.isdisjoint(context.cluster.specs)
+
     while True:
         options: dict[str, Any] = {"launches": {group: launch.name}, "fresh": SWEEP_INTERVAL / 2}
         awaits_load = launch.has_store_in_memory and launch.token_limit is None
-        if launch.has_store_in_memory and not awaits_load and not launch.kv_store_limit:
-            options |= {"size": _size_for_memory(context, launch), "fresh": 0}
+        if launch.has_store_in_memory and not awaits_load:
+            options["size"] = _size_for_memory(context, launch) if may_grow() else launch.kv_store_limit
+            if launch.kv_store_limit is None:
+                options["fresh"] = 0
         try:
             report = await _clean(context, launch, **options)
             launch.kv_bytes = report.bytes
-            launch.kv_store_limit = 0 if awaits_load else report.limit
+            if not awaits_load and may_grow():  # an engine may have crashed during the sweep
+                launch.kv_store_limit = report.limit
             problem = ""
         except KvFolderUnusable as error:
             launch.kv_bytes = None
@@ -191,7 +213,7 @@ async def keep_counting(context: NodeContext, launch: Launch, publish_status: Ca
             for label in labels:
                 context.counters.metrics.count(metric, launch.spec.pool, label, by=counts[label] - previous[label])
         previous = counts
-        use = _judge_use(counts) if launch.is_kv_usable else KvUse.UNAVAILABLE
+        use = _judge_use(context, launch, counts)
         if launch.kv_use not in (use, KvUse.UNSHARED):
             launch.kv_use = use
             publish_status()
@@ -204,14 +226,21 @@ async def keep_counting(context: NodeContext, launch: Launch, publish_status: Ca
 
 def _count_capacity(launch: Launch, counts: Counter[str]) -> int:
     """Go by what was written, which includes windows and recurrent states. Each host writes as much as this one."""
-    if not (counts["written"] and counts["written_bytes"]):
+    if not (launch.kv_store_limit and counts["written"] and counts["written_bytes"]):
         return 0
     return launch.kv_store_limit * counts["written"] // (counts["written_bytes"] * len(launch.spec.placement))
 
 
-def _judge_use(counts: Counter[str]) -> KvUse:
+def _judge_use(context: NodeContext, launch: Launch, counts: Counter[str]) -> KvUse:
+    if not launch.is_kv_usable:
+        return KvUse.UNAVAILABLE
     if counts["unsupported"]:
         return KvUse.UNSUPPORTED
+    limit = launch.kv_store_limit if launch.has_store_in_memory else None
+    if limit is not None and limit < MIN_MEMORY_SHARE * _size_for_memory(context, launch):
+        return KvUse.NO_ROOM
+    if launch.has_small_host_tier:
+        return KvUse.SMALL_HOST_TIER
     if counts["reused"]:
         return KvUse.REUSED
     return KvUse.NEVER_REUSED if counts["written"] >= MANY_TOKENS else KvUse.NOT_REUSED_YET

@@ -106,8 +106,9 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     if launch.node_rank and not (launch.plugin_problem or (launch.plan and launch.plan.engine_plugin)):
         launch.plugin_problem = "the owner starts it without the plugin"
     kv_store_args = await kv_store.arguments(context, launch, build, warn)
+    cache_args = kv_store.choose_cache_args(context, launch, build)
     gate_args = gate.add_gate(context, launch) if context.is_standby and not launch.loads_early else ()
-    _create_plan(launch, rendezvous)
+    _create_plan(launch, rendezvous, cache_args)
     launch.key_path = key_path(context, launch.name)
     command = command_line.build(
         spec,
@@ -129,7 +130,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key, launch.admin_key))
     attach_engine(context, launch, launch.model)
     env = {**command.env, **core_binding(context, spec, launch.pool)}
-    return replace(command, argv=(*command.argv, *kv_event_args, *kv_store_args, *gate_args), env=env)
+    return replace(command, argv=(*command.argv, *kv_event_args, *kv_store_args, *cache_args, *gate_args), env=env)
 
 
 def _set_up_kv_events(
@@ -231,7 +232,7 @@ def _choose_rendezvous_port(context: NodeContext, launch: Launch) -> int:
     raise StartFailed(f"no free rendezvous port above {launch.port}", reason="PortTaken")
 
 
-def _create_plan(launch: Launch, rendezvous: int) -> None:
+def _create_plan(launch: Launch, rendezvous: int, cache_args: tuple[str, ...]) -> None:
     """Create the plan of a multi-host launch."""
     if launch.plan is not None or len(launch.spec.placement) == 1 or launch.model is None:
         return
@@ -251,6 +252,7 @@ def _create_plan(launch: Launch, rendezvous: int) -> None:
         kv_events=launch.kv_feed is not None,
         engine_plugin=not launch.plugin_problem,
         kv_store=launch.pool.kv_store if launch.kv_identity else None,
+        cache_args=list(cache_args),
         kv_slices=True,
     )
 

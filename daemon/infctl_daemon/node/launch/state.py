@@ -67,7 +67,7 @@ class Launch(EngineFacts):
     kv_bytes: int | None = None  # the size of the pool's KV store at the last sweep; None: it cannot be used
     is_kv_usable: bool = True  # until a sweep fails
     kv_use: str = ""  # a `KvUse`
-    kv_store_limit: int = 0  # in bytes, at the last sweep; 0: unknown
+    kv_store_limit: int | None = None  # in bytes, once a sweep has told
     kv_store_tokens: int = 0  # how many fit into that
     container: Container | None = None
     tree: ProcessTree | None = None

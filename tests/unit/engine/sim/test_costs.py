@@ -95,6 +95,17 @@ def test_host_tier_is_finite_and_includes_the_device(run, size, cached):
     assert run((*HOST_TIER, size), [A], [B], [C], [A])[-1].cached == cached
 
 
+def test_tier_that_is_written_back_adds_to_the_device(run):
+    assert run((*HOST_TIER, "--hicache-write-policy=write_back"), [A], [B], [C], [A])[-1].cached == TOKENS
+
+
+def test_buffer_keeps_nothing_and_limits_a_load(run, store):
+    run(store, [A])
+    buffer = (*store, *HOST_TIER, "--hicache-host-memory-mode=buffer_only", "--hicache-ratio=0.6")
+    evicted = run(buffer, [A], [B], [A])[-1]
+    assert (evicted.tiers["host"], evicted.tiers["storage"]) == (0, 5 * 64)
+
+
 def test_events_name_the_tier(run, monkeypatch):
     pages = {"GPU": set(), "CPU_PINNED": set()}
     monkeypatch.setattr(KvEvents, "stored", lambda _, medium, keys, *rest: pages[medium].update(keys))

@@ -116,7 +116,7 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
     """GET /server_info; `state` came from the scheduler. The weight version stays the one of the start."""
     running = options.running_per_rank
     kv_gib = options.max_total_tokens * options.token_bytes_per_gpu / 2**30
-    state = {"memory_usage": {"kvcache": round(kv_gib, 2)}} | state
+    state = {"memory_usage": {"kvcache": round(kv_gib, 3)}, "hicache_ratio": options.host_ratio} | state
     return {
         "model_path": options.model_path,
         "tokenizer_path": options.tokenizer_path,
@@ -143,9 +143,10 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
         "dtype": options.dtype,
         "kv_cache_dtype": options.kv_cache_dtype,
         "enable_hierarchical_cache": options.hierarchical_cache,
-        "hicache_ratio": options.hicache_ratio,
+        "hicache_ratio": options.requested_host_ratio,
         "hicache_size": options.hicache_size,
-        "hicache_write_policy": "write_through",
+        "hicache_host_memory_mode": options.hicache_host_memory_mode,
+        "hicache_write_policy": options.hicache_write_policy,
         "hicache_storage_backend": options.hicache_storage_backend,
         "speculative_algorithm": options.speculative_algorithm,
         "speculative_num_steps": options.speculative_num_steps if limits.speculative else None,

@@ -3,8 +3,8 @@
 A prefix is cached only after it was computed here with the same adapter and cache key. As in SGLang, requests that
 share a cached prefix hold it once. Other prefixes are evicted for them. Running requests never exceed the capacity.
 
-The host tier is written through, which is SGLang's default. It holds a copy of what the device has, so the two sizes
-do not add up. A prefix goes to the shared store when it reaches the host tier.
+The host tier holds a copy of what the device has, as with SGLang's default policy. One that is written back is simply
+that much larger. A prefix goes to the shared store as soon as it is computed.
 """
 
 import time

@@ -20,6 +20,7 @@ from infctl_engine.kv_tier import BlockFiles, Settings, Tier
 
 _DISK_PAGE_BYTES = 4096  # a block up to this size has no room for a hole
 _BATCH_PAGES = 128  # SGLang asks its backend for so many at a time
+_LOAD_SHARE = 0.9  # of the host's buffer; the plugin cuts a longer load
 _MIN_LOAD_TOKENS = 256  # tokens; SGLang computes a shorter prefix
 
 
@@ -35,7 +36,10 @@ class Loaded(NamedTuple):
 class SharedKv:
     """A prefix is given as the `states` after each of its tokens, and the `space` of its cache key."""
 
-    def __init__(self, config: str, prefill_cost: CostCurve, token_bytes: int, read_rate: float) -> None:
+    def __init__(
+        self, config: str, prefill_cost: CostCurve, token_bytes: int, read_rate: float, host_tokens: int
+    ) -> None:
+        self._max_load_pages = int(_LOAD_SHARE * host_tokens) // PAGE_TOKENS
         self._block_bytes = token_bytes * PAGE_TOKENS
         self._block_seconds = self._block_bytes / read_rate
         self._read_seconds = 0.0  # simulated, of all loads so far
@@ -56,7 +60,7 @@ class SharedKv:
         """Load what the store has of a prefix beyond its first `cached` tokens."""
         began = max(time.monotonic(), self._busy_until)
         first = cached // PAGE_TOKENS
-        pages = _pages(states, space)[first:]
+        pages = _pages(states, space)[first : first + self._max_load_pages]
         pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS else []
         if len(pages) * PAGE_TOKENS < _MIN_LOAD_TOKENS or not (loaded := self._read(pages, first)):
             return None

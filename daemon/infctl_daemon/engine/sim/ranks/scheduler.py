@@ -278,13 +278,13 @@ def _make_rank(options: Options, number: int, start: int) -> AttentionRank:
     shared = None
     if '"infctl"' in config:
         read_rate = options.store_read_rate / options.attn_dp_size
-        shared = SharedKv(config, prefill_cost, options.kv_bytes_per_token, read_rate)
+        shared = SharedKv(config, prefill_cost, options.kv_bytes_per_token, read_rate, options.host_tokens)
     events = KvEvents(options.kv_events_config, number)
     memory = Memory(
         options.max_total_tokens,
         start,
         keep=options.radix_cache and not options.keeps_no_prefix,
-        host_capacity=options.host_tokens,
+        host_capacity=options.host_cache_tokens,
         events=events,
         shared=shared,
     )
