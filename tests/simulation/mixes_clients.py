@@ -18,6 +18,7 @@ ARRIVAL_SECONDS = 30.0  # within which all clients begin
 SIZE_SPREAD = 0.4  # a first prompt is up to this share shorter or longer than its team's mean
 TRIES = 3  # of a request, as in OpenAI's and Anthropic's libraries
 FORK_STEPS = 3  # of a sub-agent or a rollout, and of an agent between two forks
+STEPS_IN_HALF_A_RUN = 10
 TASK_TOKENS = 300  # that an agent adds to its context for a sub-agent
 BURST_SECONDS = 0.02  # between the requests that a program sends at once
 MISS_SHARE = 0.9  # of the previous prompt; an engine that has less of it has evicted some
@@ -41,15 +42,17 @@ class Team:
         clients = self.clients
         own_tokens = clients.context_tokens - self.shared_tokens
         step_tokens = clients.output_tokens + clients.tool_tokens
-        fork_tokens = self.width * FORK_STEPS * step_tokens
+        fork_tokens = (FORK_STEPS + 1) / 2 * step_tokens
+        # All conversations begin with the run, so in its middle they are younger than their mean length.
+        age = sum((1 - 1 / clients.mean_steps) ** steps for steps in range(STEPS_IN_HALF_A_RUN))
         match self.kind:
             case "batches":
                 return self.width * (own_tokens + step_tokens)
             case "rl-groups":
-                return own_tokens + fork_tokens
-            case "sub-agents":
-                return own_tokens + clients.mean_steps * step_tokens + fork_tokens + self.width * TASK_TOKENS
-        return own_tokens + clients.mean_steps * step_tokens
+                return own_tokens + self.width * fork_tokens
+            case "sub-agents":  # they run for half of the time
+                return own_tokens + age * step_tokens + self.width * (TASK_TOKENS + fork_tokens) / 2
+        return own_tokens + age * step_tokens
 
 
 @dataclass
