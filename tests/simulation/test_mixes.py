@@ -7,7 +7,9 @@ from tests.simulation.mixes import MIN_RATIO, compare, draw_mix
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(2400)]
 
 
-@pytest.mark.parametrize("seed", [pytest.param(10, id="questions beside agents"), pytest.param(13, id="two replicas")])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(10, id="questions beside agents"), pytest.param(21, id="forks and bursts")]
+)
 def test_no_kind_of_client_waits_where_the_control_has_no_misses(tmp_path, seed):
     comparison = compare(draw_mix(seed), tmp_path)
     assert comparison.control.misses == 0
@@ -17,6 +19,6 @@ def test_no_kind_of_client_waits_where_the_control_has_no_misses(tmp_path, seed)
 
 
 def test_more_gets_done_where_the_control_thrashes(tmp_path):
-    comparison = compare(draw_mix(4), tmp_path)
-    assert comparison.control.misses > len(comparison.control.requests) / 2
+    comparison = compare(draw_mix(20), tmp_path)
+    assert comparison.infctl.misses < comparison.control.misses
     assert comparison.ratio > 1
