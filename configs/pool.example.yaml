@@ -9,7 +9,7 @@ spec:
   minReady: 1
   launchWaitSeconds: 1800           # with no group ready, requests wait this long for one that is starting; 0: off
   routing: cache-aware              # or least-loaded
-  cacheWaitSeconds: 120             # if caches thrash, a step with a cold context waits this long for its turn; 0: off
+  cacheWaitSeconds: 120             # if caches thrash, a step waits this long for its turn; 0: off
   seedRequests: false               # true: every sampled request without a seed gets one
   # kvStore: {path: /mnt/kv}        # groups share KV in this folder; see docs/operate/kv-store.md
   budgets:

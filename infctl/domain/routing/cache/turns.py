@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
-from statistics import median_low
 from typing import NamedTuple
 
 from infctl.domain.routing.cache.conversation_table import Conversation, Residents
@@ -102,13 +101,11 @@ def _find_over_share(tokens: Mapping[Tenant, int], room: float) -> frozenset[Ten
     return frozenset()
 
 
-def must_wait(
-    conversation: Conversation, uncached: int, cache: Cache, over_share: frozenset[Tenant], now: float
-) -> bool:
+def must_wait(conversation: Conversation, cache: Cache, over_share: frozenset[Tenant], now: float) -> bool:
     """Return whether a step must wait for its turn during a shortage.
 
-    It does not if it has room, if others cause the shortage, or if its wait would gain little. Otherwise a cold step
-    waits. So does a warm one that has had room for long, which is how the others get their turn.
+    It does not if it has room, if others cause the shortage, or if its wait would gain little. Otherwise even a warm
+    step waits, which makes room for one whose wait is over.
     """
     residents = cache.residents
     own_tokens = residents.count_own(conversation)
@@ -123,10 +120,8 @@ def must_wait(
     displaced_seconds = min(own_tokens, residents.returning_tokens) / cache.rate
     if _has_time_to_spare(displaced_seconds, cache, now):
         return False
-    if conversation.waiting_since is not None:
-        turn_cost = displaced_seconds * _count_delayed(conversation, residents)
-        return now - conversation.waiting_since < WAIT_PER_COST * turn_cost
-    return uncached > COLD_SHARE * own_tokens or _has_had_its_turn(conversation, residents, over_share)
+    turn_cost = displaced_seconds * _count_delayed(conversation, residents)
+    return conversation.waiting_since is None or now - conversation.waiting_since < WAIT_PER_COST * turn_cost
 
 
 def _count_delayed(conversation: Conversation, residents: Residents) -> int:
@@ -144,19 +139,6 @@ def _has_time_to_spare(prefill_seconds: float, cache: Cache, now: float) -> bool
         return False
     displaced = min(cache.residents.paused, key=attrgetter("seen_at"))
     return estimate_cost(prefill_seconds, cache) < max(MIN_WAIT_GAIN * displaced.pause, now - displaced.seen_at)
-
-
-def _has_had_its_turn(conversation: Conversation, residents: Residents, over_share: frozenset[Tenant]) -> bool:
-    """Any of the older half of those that cause the shortage may leave.
-
-    To wait for the oldest would let the cache overflow.
-    """
-    if conversation.id not in residents.by_id or not conversation.is_returning:
-        return False
-    candidates = [other for other in residents.returning if other.tenant in over_share] or residents.returning
-    lowest_class = max(other.priority for other in candidates)
-    placed_at = median_low(other.placed_at for other in candidates if other.priority == lowest_class)
-    return conversation.priority == lowest_class and conversation.placed_at <= placed_at
 
 
 def list_due(waits: Iterable[Wait], backlog_seconds: float, caches: int, now: float) -> list[int]:

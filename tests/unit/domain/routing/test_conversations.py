@@ -67,14 +67,14 @@ def test_a_move_survives_the_report_of_a_step_that_ran_meanwhile():
     assert (merged.home, merged.tip) == (THERE, 99)
 
 
-def must_wait(conversation, uncached, cache, now):
-    return turns.must_wait(conversation, uncached, cache, find_tenants_over_share(conversation, [cache]), now)
+def must_wait(conversation, cache, now):
+    return turns.must_wait(conversation, cache, find_tenants_over_share(conversation, [cache]), now)
 
 
-def test_only_the_older_half_of_the_lowest_class_gives_way():
-    agents = [agent(placed_at=number, priority=int(number >= 6)) for number in range(10)]
-    assert [resident for resident in agents if must_wait(resident, 100, cache(agents), NOW)] == agents[6:8]
-    assert not any(must_wait(resident, 100, cache(agents[1:]), NOW) for resident in agents[1:])
+def test_only_the_lowest_class_gives_way():
+    agents = [agent(priority=int(number >= 6)) for number in range(10)]
+    assert [resident for resident in agents if must_wait(resident, cache(agents), NOW)] == agents[6:]
+    assert not any(must_wait(resident, cache(agents[1:]), NOW) for resident in agents[1:])
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_only_the_older_half_of_the_lowest_class_gives_way():
 )
 def test_a_key_waits_only_beyond_its_share(at_amy, at_bob, weight, waits):
     agents = [agent(key="amy") for _ in range(at_amy)] + [agent(key="bob", weight=weight) for _ in range(at_bob)]
-    assert must_wait(agent(key="bob", weight=weight), 10_000, cache(agents), NOW) is waits
+    assert must_wait(agent(key="bob", weight=weight), cache(agents), NOW) is waits
 
 
 def test_a_share_is_of_all_caches_and_includes_what_other_keys_leave():
@@ -95,7 +95,7 @@ def test_a_share_is_of_all_caches_and_includes_what_other_keys_leave():
 def test_first_steps_pass_until_they_take_a_tenth():
     agents = [agent() for _ in range(9)]
     questions = [agent(7000, pauses=()) for _ in range(3)]
-    waits = [must_wait(questions[count], 7000, cache(agents + questions[:count]), NOW) for count in range(3)]
+    waits = [must_wait(questions[count], cache(agents + questions[:count]), NOW) for count in range(3)]
     assert waits == [False, False, True]
 
 
@@ -124,14 +124,14 @@ def test_a_prefix_counts_once_with_more_forks_than_a_conversation_keeps():
 def test_a_cold_context_waits_only_if_it_would_displace_a_conversation_that_is_needed_soon():
     agents = [agent() for _ in range(9)]
     cold = agent()
-    assert must_wait(cold, 10_000, cache(agents), NOW)
-    assert not must_wait(cold, 10_000, cache(agents[1:]), NOW)
-    assert not must_wait(cold, 10_000, cache(agents, capacity=0), NOW), "unknown"
-    assert not must_wait(cold, 10_000, cache(agents, rate=100_000.0), NOW), "a short prefill"
-    assert not must_wait(cold, 10_000, cache([agent(pauses=()) for _ in range(9)]), NOW), "none of them comes back"
+    assert must_wait(cold, cache(agents), NOW)
+    assert not must_wait(cold, cache(agents[1:]), NOW)
+    assert not must_wait(cold, cache(agents, capacity=0), NOW), "unknown"
+    assert not must_wait(cold, cache(agents, rate=100_000.0), NOW), "a short prefill"
+    assert not must_wait(cold, cache([agent(pauses=()) for _ in range(9)]), NOW), "none of them comes back"
     paused = [agent(pauses=(30.0,), is_open=False) for _ in range(9)]
-    assert not must_wait(cold, 10_000, cache(paused, running=2), NOW)
-    assert must_wait(cold, 10_000, cache(paused, running=40), NOW)
+    assert not must_wait(cold, cache(paused, running=2), NOW)
+    assert must_wait(cold, cache(paused, running=40), NOW)
 
 
 @pytest.mark.parametrize(("is_open", "seconds"), [(True, 4 * 2 * 9), (False, 4 * 2 * 2)])
@@ -140,8 +140,8 @@ def test_a_wait_counts_the_first_steps_that_its_prefill_would_delay(is_open, sec
     newcomers = [agent(pauses=(), is_open=is_open) for _ in range(7)]
     full = cache([agent(), agent(), *newcomers])
     waiting = agent(waiting_since=NOW)
-    assert must_wait(waiting, 10_000, full, NOW + seconds - 1)
-    assert not must_wait(waiting, 10_000, full, NOW + seconds)
+    assert must_wait(waiting, full, NOW + seconds - 1)
+    assert not must_wait(waiting, full, NOW + seconds)
 
 
 def test_many_with_one_deadline_start_early_enough():

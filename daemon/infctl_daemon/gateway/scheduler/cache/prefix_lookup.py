@@ -214,7 +214,7 @@ class PrefixLookup:
         ] or replicas
         if self._conversation is not None:
             for lacks_room in (self._must_wait_on, self._would_displace_on):
-                free = [replica for replica in free if not lacks_room(replica, self.state_on(replica))] or free
+                free = [replica for replica in free if not lacks_room(replica)] or free
         load = {replica.endpoint.launch: replica.count_requests(self._now) for replica in free}
         home = self.home.endpoint.launch if self.home and self.home in replicas else ""
         policy = self._policy_for(_AmongReplicas(self, replicas), home)
@@ -277,10 +277,10 @@ class PrefixLookup:
         """Check whether the endpoint's cache is needed for other conversations."""
         if self._conversation is None:
             return False
-        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
-        return replica is not None and self._must_wait_on(replica, state)
+        replica, _ = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        return replica is not None and self._must_wait_on(replica)
 
-    def _must_wait_on(self, replica: Replica, state: CacheState) -> bool:
+    def _must_wait_on(self, replica: Replica) -> bool:
         conversations = self._conversations
         if self._conversation is None or self._is_moving or self._stream in conversations.due:
             return False
@@ -288,8 +288,7 @@ class PrefixLookup:
             return False
         if not conversations.is_short_of_room(replica.endpoint.model):
             return False
-        cache = conversations.describe(replica)
-        return must_wait(self._conversation, self.tokens - state.cached, cache, self._tenants_over_share, self._now)
+        return must_wait(self._conversation, conversations.describe(replica), self._tenants_over_share, self._now)
 
     @cached_property
     def _tenants_over_share(self) -> frozenset[Tenant]:
@@ -298,13 +297,14 @@ class PrefixLookup:
         return find_tenants_over_share(self._conversation, list(map(self._conversations.describe, replicas)))
 
     def _would_displace(self, endpoint: Endpoint) -> bool:
-        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
-        return replica is not None and self._would_displace_on(replica, state)
+        replica, _ = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        return replica is not None and self._would_displace_on(replica)
 
-    def _would_displace_on(self, replica: Replica, state: CacheState) -> bool:
+    def _would_displace_on(self, replica: Replica) -> bool:
         if self._conversation is None or self._is_moving or not self._is_followed_on(replica):
             return False
-        return would_displace(self._conversation, self.tokens - state.cached, self._conversations.describe(replica))
+        uncached = self.tokens - self.state_on(replica).cached
+        return would_displace(self._conversation, uncached, self._conversations.describe(replica))
 
     def _is_followed_on(self, replica: Replica) -> bool:
         """Return whether conversations are followed on this replica.
