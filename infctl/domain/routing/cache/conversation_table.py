@@ -179,9 +179,10 @@ class Residents:
         return {tenant: Residents(conversations).tokens for tenant, conversations in by_tenant.items()}
 
     def count_first_steps(self, beside: Conversation) -> int:
-        """Count the tokens of the other open requests that are not known to have a next step soon."""
-        others = (other for other in self.by_id.values() if other.id != beside.id)
-        return Residents(other for other in others if other.is_open and not other.is_returning).tokens
+        """Count the tokens that the other open requests add, if they are not known to have a next step soon."""
+        others = [other for other in self.by_id.values() if other.id != beside.id]
+        without_first_steps = Residents(other for other in others if other.is_returning or not other.is_open)
+        return Residents(others).tokens - without_first_steps.tokens
 
     def count_with(self, conversation: Conversation) -> int:
         return self.tokens if conversation.id in self.by_id else self.tokens + self.count_own(conversation)

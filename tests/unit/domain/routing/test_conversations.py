@@ -97,6 +97,9 @@ def test_first_steps_pass_until_they_take_a_tenth():
     questions = [agent(7000, pauses=()) for _ in range(3)]
     waits = [must_wait(questions[count], cache(agents + questions[:count]), NOW) for count in range(3)]
     assert waits == [False, False, True]
+    forks = ((1, 9900),)
+    with_sub_agent = cache([*agents, agent(forks=forks), agent(pauses=(), forks=forks)])
+    assert not must_wait(questions[0], with_sub_agent, NOW), "the sub-agent adds only 100 tokens"
 
 
 def test_only_repeated_misses_in_an_overfull_cache_show_a_shortage():
