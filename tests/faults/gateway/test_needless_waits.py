@@ -53,6 +53,14 @@ async def test_misses_after_a_flush_make_nobody_wait(tmp_path):
         assert not await list_turn_waits(cluster, agents.steps)
 
 
+async def test_a_sub_agent_stays_with_its_parents_context_in_a_nearly_full_cache(tmp_path):
+    async with slow_prefill(tmp_path, 2, SMALL_CACHE) as cluster, conversing(cluster.url) as agents:
+        agents.add(4, 3500, headers={"x-infctl-group": "tiny-0"})
+        await agents.wait_for_steps(2)
+        fork = await watch(cluster.url, body(agents.steps[0].prompt[:3200] + new_context(1000), 2))
+        assert fork.cached >= 3200
+
+
 async def test_waits_end_soon_after_the_contexts_fit_again(tmp_path):
     async with slow_prefill(tmp_path, 1, SMALL_CACHE) as cluster, conversing(cluster.url, tokens=8) as agents:
         agents.add(4, CONTEXT)

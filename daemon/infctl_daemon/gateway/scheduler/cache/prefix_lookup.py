@@ -1,6 +1,6 @@
 """Looks up an attempt's prompt in the prefix index, and teaches the index what was sent where."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 
@@ -26,6 +26,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 MAX_OTHER_LAUNCHES = 4  # other launches whose prefixes a stream's record names
 MIN_EXPECTED_OUTPUT = 256  # tokens; a mean of finished streams misses the long ones that still run
+MAX_PREFILL_FOR_ROOM = 2  # times that in a full cache, where each new token at worst evicts one that is needed again
 _DECODE = Role.DECODE
 
 
@@ -122,7 +123,25 @@ class PrefixLookup:
     @property
     def policy(self) -> Policy:
         policy = self._policy_for(self, self.home.launch if self.home else "")
-        return policy if self._conversation is None else partial(_prefer_room, self._would_displace, policy)
+        return policy if self._conversation is None else partial(self._prefer_room, policy)
+
+    def _prefer_room(self, policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
+        """Keep a cold context out of a full cache, if another has room, a free slot and not much more to prefill.
+
+        Nobody waits for that, so an estimate is enough.
+        """
+        choice = policy(endpoints, load)
+        if not self._would_displace(choice):
+            return choice
+        (state,) = self.states([choice])
+        max_uncached = MAX_PREFILL_FOR_ROOM * (self.tokens - state.cached)
+        with_room = [
+            endpoint
+            for endpoint, other in zip(endpoints, self.states(endpoints), strict=True)
+            if self.tokens - other.cached <= max_uncached and load.get(endpoint.launch, 0) < endpoint.max_running
+            if not self._would_displace(endpoint)
+        ]
+        return policy(with_room, load) if with_room else choice
 
     def _policy_for(self, prompt: PrefixLookup | _AmongReplicas, home: str) -> Policy:
         policy = partial(by_session, self._session) if self._session else partial(cache_aware, prompt)
@@ -380,21 +399,6 @@ def _prefer_home(home: str, policy: Policy, endpoints: Sequence[Endpoint], load:
     A conversation leaves by a move. A policy would send it off cold, or back to the copy that it has left.
     """
     return next((endpoint for endpoint in endpoints if endpoint.launch == home), None) or policy(endpoints, load)
-
-
-def _prefer_room(
-    lacks_room: Callable[[Endpoint], bool], policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]
-) -> Endpoint:
-    """Keep a cold context out of a full cache if another has room and a free slot.
-
-    Nobody waits for that, so an estimate is enough.
-    """
-    choice = policy(endpoints, load)
-    if not lacks_room(choice):
-        return choice
-    free = (endpoint for endpoint in endpoints if load.get(endpoint.launch, 0) < endpoint.max_running)
-    with_room = [endpoint for endpoint in free if not lacks_room(endpoint)]
-    return policy(with_room, load) if with_room else choice
 
 
 class _AmongReplicas:
