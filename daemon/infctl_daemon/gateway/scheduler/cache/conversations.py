@@ -125,17 +125,17 @@ class Conversations(StreamObserver):
             self._expected[stream] = earlier.home, (blocks.index(tip) + 1) * BLOCK
 
     def first_token(self, stream: Stream) -> None:
-        """Count a miss if the context was evicted from its home, or was lost with it and has no room elsewhere."""
+        """Count a miss if the context was evicted from its home."""
         if stream not in self._expected:
             return
         place, tokens = self._expected.pop(stream)
         conversation = self.of(stream)
-        if conversation is None or tokens <= stream.job.cached:
-            return
+        if conversation is not None and conversation.home == place:
+            self._count_miss(conversation, tokens - stream.job.cached)
+
+    def _count_miss(self, conversation: Conversation, lost_tokens: int) -> None:
         home = self.find_replica(conversation.home)
-        if home is None or (home.place != place and self.is_ready_or_stalled(place[0])):
-            return
-        if is_miss(conversation, tokens - stream.job.cached, self.describe(home)):
+        if lost_tokens > 0 and home and is_miss(conversation, lost_tokens, self.describe(home)):
             self.update(replace(conversation, misses=conversation.misses + 1))
 
     def _add_forks(self, conversation: Conversation, blocks: Sequence[int], space: int) -> Conversation:
@@ -152,10 +152,18 @@ class Conversations(StreamObserver):
         return conversation
 
     def place(self, stream: Stream, replica: Replica | None) -> None:
-        """Record that the stream's context goes to this cache. None: to one that is nobody's home."""
+        """Record that the stream's context goes to this cache. None: to one that is nobody's home.
+
+        An agent that has lost its home has lost its context too, which needs no answer to show.
+        """
         self._end_wait(stream)
-        if replica is not None and (conversation := self.of(stream)) is not None:
-            self.update(conversation.place_at(replica.place, self.context.now()))
+        if replica is None or (conversation := self.of(stream)) is None:
+            return
+        placed = conversation.place_at(replica.place, self.context.now())
+        self.update(placed)
+        old_home = conversation.home or replica.place
+        if conversation.is_returning and old_home != replica.place and not self.is_ready_or_stalled(old_home[0]):
+            self._count_miss(placed, placed.tokens)
 
     def hold(self, stream: Stream, replica: Replica) -> bool:
         """Record that the stream waits for its turn, because this cache is full. Return whether that is news."""
