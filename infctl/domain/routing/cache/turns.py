@@ -76,14 +76,16 @@ def find_tenants_over_share(conversation: Conversation, caches: Sequence[Cache])
     """Return those that have more than their share of the caches, if this conversation has room in one of them.
 
     A higher class takes all that it needs. The keys of one class share by weight, and leave what they do not need to
-    the others.
+    the others. A cache can be full while all together are not, because a context cannot be split among them. So the
+    room is always less than what all have, and those with the most are over their share.
     """
     tokens: Counter[Tenant] = Counter()
     for cache in caches:
         tokens.update(cache.residents.tokens_by_tenant)
     if all(conversation.id not in cache.residents.by_id for cache in caches):
         tokens[conversation.tenant] += min((cache.residents.count_own(conversation) for cache in caches), default=0)
-    return _find_over_share(tokens, ENTER_SHARE * sum(cache.capacity for cache in caches))
+    room = ENTER_SHARE * sum(cache.capacity for cache in caches)
+    return _find_over_share(tokens, min(room, tokens.total() - 1))
 
 
 def _find_over_share(tokens: Mapping[Tenant, int], room: float) -> frozenset[Tenant]:

@@ -88,8 +88,14 @@ def test_a_key_waits_only_beyond_its_share(at_amy, at_bob, weight, waits):
 
 def test_a_share_is_of_all_caches_and_includes_what_other_keys_leave():
     caches = [cache([agent(key="amy") for _ in range(9)]), cache([agent(key="amy"), agent(key="cat")], place=THERE)]
-    assert not find_tenants_over_share(agent(60_000, key="bob"), caches)
     assert {tenant.name for tenant in find_tenants_over_share(agent(80_000, key="bob"), caches)} == {"amy"}
+
+
+@pytest.mark.parametrize(("key", "waits"), [("amy", True), ("bob", False)])
+def test_a_small_key_does_not_wait_when_the_free_room_is_scattered(key, waits):
+    caches = [cache([agent(20_000, key="amy") for _ in range(4)], place=("launch", rank)) for rank in range(3)]
+    step = agent(20_000, key=key)
+    assert turns.must_wait(step, caches[0], find_tenants_over_share(step, caches), NOW) is waits
 
 
 def test_first_steps_pass_until_they_take_a_tenth():
