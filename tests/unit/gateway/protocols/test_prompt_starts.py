@@ -139,6 +139,12 @@ async def test_messages_as_claude_code_sends_them(seed, later_system, drops_reas
         messages += [{"role": "assistant", "content": answer}, *added]
 
 
+def test_the_billing_header_is_left_out_of_a_leading_system_message():
+    system = {"role": "system", "content": [text("x-anthropic-billing-header: cch=1a2b;"), text("You code.")]}
+    request = read_messages(encode(messages=[system, {"role": "user", "content": "Task"}], max_tokens=8))
+    assert request.rendering["messages"][0] == {"role": "system", "content": "You code."}
+
+
 @TEMPLATES
 @REASONING
 @pytest.mark.parametrize("is_stored", [False, True], ids=["whole history", "previous_response_id"])

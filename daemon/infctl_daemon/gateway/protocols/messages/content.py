@@ -92,7 +92,6 @@ def chat_messages(
     """Return the chat. A `deferred` tool is defined after the first reference to it. Raises ClientError."""
     unseen = dict(deferred)
     prompt = [block.text for block in _as_blocks(system) if isinstance(block, Text)]
-    prompt = [text.partition("\n")[2] if text.startswith(BILLING_HEADER) else text for text in prompt]
     last_user = max((number for number, message in enumerate(messages) if message.role == "user"), default=-1)
     chat: list[dict[str, Any]] = []
     for number, message in enumerate(messages):
@@ -110,6 +109,7 @@ def chat_messages(
             elif text:
                 chat.append({"role": "system", "content": text})
     chat = with_system_as_notes(chat)
+    prompt = [text.partition("\n")[2] if text.startswith(BILLING_HEADER) else text for text in prompt]
     system_text = "\n".join(filter(None, prompt))
     return [{"role": "system", "content": system_text}, *chat] if system_text.strip() else chat
 
