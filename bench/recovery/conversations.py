@@ -204,7 +204,8 @@ def _summarise(letter: str, outcome: Outcome, marks: Marks) -> dict[str, Any]:
         later - earlier for step in steps for earlier, later in pairwise(step.progress[1:]) if later > outcome.began
     )
     before = outcome.measure_rate(-WINDOW_SECONDS, 0)
-    minute_later = marks.back + 60
+    last_window = _make_event(letter, marks).seconds - WINDOW_SECONDS / 2
+    minute_later = min(marks.back + 60, last_window)  # a busy machine starts replicas late
     event_seconds = CROWDED_SECONDS if letter in CROWDS else marks.back
     follow_ups = [step for step in outcome.steps if step.output and not step.is_first]
 
