@@ -27,7 +27,6 @@ from infctl.domain.routing.cache.conversation_table import (
 from infctl.domain.routing.cache.conversations import Cache, is_costly
 from infctl.domain.routing.cache.prefix import BLOCK, namespace
 from infctl.domain.routing.cache.turns import Shortage, is_miss
-from infctl.domain.routing.selection import NoRoute
 from infctl.domain.value import replace
 from infctl.store.records.conversations import ConversationReport
 from infctl_daemon.gateway.context import GatewayContext
@@ -205,9 +204,10 @@ class Conversations(StreamObserver):
         return replicas[number] if 0 <= number < len(replicas) else None
 
     def list_replicas(self, model: str) -> list[Replica]:
-        """List the caches of the model's ready groups."""
-        serving = self.table.candidates().serving(model)
-        endpoints = [] if isinstance(serving, NoRoute) else serving
+        """List the caches that get the model's steps. Long prefills often stall an engine that thrashes."""
+        of_model = (endpoint for endpoint in self.table.endpoints() if endpoint.model == model)
+        usable = [endpoint for endpoint in of_model if self.is_ready_or_stalled(endpoint.launch)]
+        endpoints = [endpoint for endpoint in usable if not endpoint.standby] or usable
         return [replica for endpoint in endpoints for replica in self.table.prefixes[endpoint.launch]]
 
     def is_short_of_room(self, model: str) -> bool:
