@@ -1,7 +1,6 @@
 """Hooks for all tests: order them, start processes from the fork server, attach logs to a failure, free disk space."""
 
 import functools
-import gc
 import os
 import shutil
 import ssl
@@ -24,17 +23,6 @@ preload.install()
 # So that a failed assert in a module that tests share shows its values, as in a test file.
 pytest.register_assert_rewrite("tests.cli", "tests.conformance", "tests.faults", "tests.parity", "tests.root")
 pytest.register_assert_rewrite("tests.support.clients", "tests.support.clusters", "tests.unit")
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection():
-    """Spare the garbage collector the imported modules and the tests, which stay until the end."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

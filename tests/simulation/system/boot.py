@@ -56,7 +56,6 @@ def prepare() -> list[Callable[[], None]]:
         importlib.import_module(name)
     namespaces = [vars(module) for name, module in sys.modules.items() if module and not _keeps_real(name)]
     assignments = []
-    gc.unfreeze()  # or `get_objects` would miss what was imported before
     for function in gc.get_objects():
         if type(function) is not types.FunctionType or _keeps_real(function.__module__):
             continue
@@ -71,7 +70,6 @@ def prepare() -> list[Callable[[], None]]:
         if changes := {name: _replace(value) for name, value in namespace.items() if id(value) in _REPLACEMENTS}:
             assignments.append(functools.partial(namespace.update, changes))
     ordering.find_classes()
-    gc.freeze()
     gc.enable()
     return assignments
 
