@@ -15,9 +15,10 @@ from infctl.domain.routing.queues.admission import (
     count_free,
     may_wait,
 )
-from infctl.domain.routing.queues.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.queues.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.queues.shedding import Excess, choose_to_shed
 from infctl.domain.routing.queues.slots import Demand, MeanStream, count_slots, share_slots
+from infctl.domain.routing.tenant import Tenant
 
 BOUNDS = AdmissionLimits(queued=12, queued_tokens=60, group_queued=6, group_queued_tokens=30, wait=5.0)
 WAITERS = st.builds(Waiter, st.integers(0, 2).map(Tenant), st.integers(1, 3), st.integers(0, 20))

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from infctl.domain.request.trace_context import TraceParent, read_traceparent
 from infctl.domain.routing.queues.admission import RANK
-from infctl.domain.routing.queues.fair_queue import Tenant
+from infctl.domain.routing.tenant import Tenant
 from infctl.domain.value import value
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal, principal_of
 from infctl_daemon.gateway.auth.rate_limit import QuotaReservation, RateLimiter, rate_limiter_of

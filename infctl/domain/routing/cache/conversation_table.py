@@ -12,7 +12,7 @@ from operator import itemgetter
 from statistics import median_low
 
 from infctl.domain.routing.cache.prefix import BLOCK
-from infctl.domain.routing.queues.fair_queue import Tenant
+from infctl.domain.routing.tenant import Tenant
 from infctl.domain.value import replace, value
 
 MAX_CONVERSATIONS = 20_000  # at under a kilobyte each; 200 replicas with full caches hold fewer long ones

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from infctl.domain.routing.cache.conversation_table import Conversation, Residents
 from infctl.domain.routing.cache.conversations import ENTER_SHARE, Cache, estimate_cost, has_room, is_costly
-from infctl.domain.routing.queues.fair_queue import Tenant
+from infctl.domain.routing.tenant import Tenant
 
 CACHE_WAIT_SECONDS = 120.0  # by default; longer turns waste less prefill, but LangChain gives up then
 MISS_SECONDS = 20.0  # between two misses that show thrashing; a single one may be a context that was unlucky

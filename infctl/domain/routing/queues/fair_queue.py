@@ -14,13 +14,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
 
-
-class Tenant(NamedTuple):
-    """An API key's requests of one priority. Lower numbers go first."""
-
-    priority: int
-    name: str = ""
-    weight: float = 1.0
+from infctl.domain.routing.tenant import Tenant
 
 
 class Backlog(NamedTuple):

@@ -12,9 +12,10 @@ from infctl.domain.model import Endpoint, EndpointState
 from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.queues.admission import RANK, AdmissionLimits, Priority, QueueKey
-from infctl.domain.routing.queues.fair_queue import Tenant, Waiter
+from infctl.domain.routing.queues.fair_queue import Waiter
 from infctl.domain.routing.queues.peer_load import ALONE
 from infctl.domain.routing.queues.slots import MeanStream
+from infctl.domain.routing.tenant import Tenant
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.scheduler.queues.admission import Admission
 from infctl_daemon.gateway.scheduler.queues.slot_queue import SlotQueue

@@ -14,8 +14,8 @@ from infctl.domain.routing.moves.slices import RECOVERY_ROUND_SECONDS, is_short_
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
 from infctl.domain.routing.policies.session import by_session
-from infctl.domain.routing.queues.fair_queue import Tenant
 from infctl.domain.routing.queues.slots import RESERVED_OUTPUT_TOKENS
+from infctl.domain.routing.tenant import Tenant
 from infctl.store.records.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.media import NOT_IN_IDS

@@ -25,11 +25,12 @@ from infctl.domain.routing.queues.admission import (
     count_free,
     may_wait,
 )
-from infctl.domain.routing.queues.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.queues.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.queues.retry_budget import OF_ADMITTED, allowed
 from infctl.domain.routing.queues.shedding import Excess, choose_to_shed
 from infctl.domain.routing.queues.token_bucket import TokenBucket
 from infctl.domain.routing.selection import NoRoute, why_not
+from infctl.domain.routing.tenant import Tenant
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from infctl.domain.ids import FIRST
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import CLIENT_GONE
-from infctl.domain.routing.queues.fair_queue import Tenant
 from infctl.domain.routing.queues.patience import HangUp, Patience
+from infctl.domain.routing.tenant import Tenant
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.queues.slot_queue import SlotQueue

@@ -18,9 +18,10 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.phases import Phase
 from infctl.domain.request.replay import context_needed
 from infctl.domain.routing.queues.admission import REPLAY_RANK, QueueKey, expected_cost, weigh_prompt
-from infctl.domain.routing.queues.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.queues.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.queues.shedding import Excess, choose_to_shed
 from infctl.domain.routing.selection import IsBusy, NoRoute
+from infctl.domain.routing.tenant import Tenant
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.queues.slots import Slots
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.queues.admission import RANK, REPLAY_RANK, Priority
-from infctl.domain.routing.queues.fair_queue import Tenant
 from infctl.domain.routing.queues.peer_load import share
 from infctl.domain.routing.queues.slots import Demand, count_slots, share_slots
 from infctl.domain.routing.selection import IsBusy, NoRoute
+from infctl.domain.routing.tenant import Tenant
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 
 REPORT_SECONDS = 0.3  # for gateways to hear of each other's bursts
