@@ -52,6 +52,17 @@ def _forget_prefix(original: Original, pipeline: Any, operation_id: Any, written
     return original(pipeline, operation_id, written_pages)
 
 
+def _forget_unread_blocks(
+    original: Original, cache: Any, request: Any, operation: Any, hash_value: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """A load ends at a damaged block, which is deleted. Only for hybrid models would SGLang write it again."""
+    if _has_our_store(cache) and cache.buffer_pipeline is not None and not operation.deadline_expired:
+        loaded_pages = operation.completed_tokens // cache.page_size  # the ranks have agreed on it
+        for pool in cache.host_pool_group.entry_map:
+            cache.storage_existence_cache.pool(pool).invalidate_beyond(hash_value, loaded_pages)
+    return original(cache, request, operation, hash_value, *args, **kwargs)
+
+
 def _write_ancestors_again(original: Original, cache: Any, node_id: Any) -> Any:
     """With a host tier, SGLang offers each node to the store once, and a lookup ends at the first missing block.
 
@@ -74,6 +85,7 @@ def _write_ancestors_again(original: Original, cache: Any, node_id: Any) -> Any:
 HOOKS: Hooks = {
     "arg_groups.overrides._page_size_default": _choose_page_size,
     "mem_cache.buffer_mode.pipeline.BufferModePipeline.finish_storage_write_ack": _forget_prefix,
+    "mem_cache.unified_radix_cache.UnifiedRadixCache._check_hybrid_prefetch_result": _forget_unread_blocks,
     "mem_cache.unified_radix_cache.UnifiedRadixCache.prefetch_from_storage": _load_what_fits,
     "mem_cache.unified_radix_cache.UnifiedRadixCache.write_backup_storage": _write_ancestors_again,
 }
