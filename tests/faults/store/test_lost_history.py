@@ -145,6 +145,8 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
                 cluster.daemons["n2"].signal(signal.SIGCONT)
             assert (await until(lambda: cluster.store.get(cluster.keys.peer_key), 30, "the peer key")).value == peer_key
             await assert_registered_again(cluster, endpoints)
+            rank_key = cluster.keys.group_rank("a", endpoints[0].launch, "n2")
+            await until(lambda: cluster.store.get(rank_key), 120, "the member has registered again")
 
             back_up(cluster)  # only a claim gets lost, and the revision does not show it
             paid = await run_tool(cluster)
