@@ -106,9 +106,10 @@ async def test_every_step_is_warm_through_a_restart(home, chats):
     await chats.check_answers(steps[::5])
 
 
-async def read_pool(home):
+async def measure_fill(home):
+    """The pool's own ratio leaves out a replica that a long prefill has stalled."""
     (pool,) = json.loads(await asyncio.to_thread(home.infctl, "top", "pools", "-o", "json"))["items"]
-    return pool["status"]
+    return pool["status"]["liveContextTokens"] / (2 * CACHE_TOKENS)
 
 
 async def test_nobody_waits_while_the_contexts_fit(home, chats):
@@ -117,7 +118,7 @@ async def test_nobody_waits_while_the_contexts_fit(home, chats):
     ratio = 0.0
     while ratio < 0.95:
         await chats.wait_for_steps(1)
-        ratio = (await read_pool(home))["liveContextRatio"]
+        ratio = await measure_fill(home)
     steps = await chats.end()
     print(f"{len(steps)} steps found {fmean(step.cached_share for step in steps):.1%} cached, up to {ratio:.0%}")
     assert min(step.cached_share for step in steps) >= 0.9
@@ -128,9 +129,9 @@ async def test_nobody_waits_while_the_contexts_fit(home, chats):
 async def test_most_steps_are_warm_with_contexts_beyond_the_caches(home, chats):
     chats.grow_to(17)
     await chats.wait_for_steps(2)
-    pool = await read_pool(home)
+    ratio = await measure_fill(home)
     steps = await chats.end()
-    print(f"{len(steps)} steps found {fmean(step.cached_share for step in steps):.1%} cached; {pool}")
-    assert pool["liveContextRatio"] >= 1.2
+    print(f"{len(steps)} steps found {fmean(step.cached_share for step in steps):.1%} cached, at {ratio:.0%}")
+    assert ratio >= 1.2
     assert fmean(step.cached_share for step in steps) >= 0.8
     await chats.check_answers([step for step in steps if step.chat % 6 == 0][::3])
