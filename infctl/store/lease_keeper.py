@@ -88,6 +88,13 @@ class LeaseKeeper:
         ]
         return lease.id
 
+    def renew_soon(self) -> None:
+        """Renew ahead of time, which shows whether a restored store still has the lease."""
+        if self._tasks:
+            renewal = self._tasks[0]
+            renewal.cancel()
+            self._tasks[0] = asyncio.create_task(self._renew(is_urgent=True), name=renewal.get_name())
+
     async def stop(self, *, revoke: bool = True, timeout: float = 2.0) -> None:
         """Stop renewing. With `revoke` the keys are deleted now or, if the store is unavailable, at expiry."""
         tasks = self._tasks
@@ -116,11 +123,12 @@ class LeaseKeeper:
             raise InvariantBroken("the lease was not granted yet")
         return self._clock
 
-    async def _renew(self) -> None:
+    async def _renew(self, *, is_urgent: bool = False) -> None:
         failed = False
         while not self._granted_clock.lost:
             wait = self._granted_clock.next_renewal(self._now())
-            await self._sleep(min(wait, RETRY_S) if failed else wait)
+            await self._sleep(min(wait, RETRY_S) if failed or is_urgent else wait)
+            is_urgent = False
             sent_at = self._now()
             try:
                 ttl = await self._store.keep_alive(self._granted_clock.lease, timeout=RENEWAL_TIMEOUT_S)

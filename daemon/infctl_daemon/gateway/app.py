@@ -41,8 +41,9 @@ class Gateway(Components):
         self.table.on_gap = self._renew_in_store
 
     def _renew_in_store(self) -> None:
-        """A restored etcd may lack our key and leases, and nothing else would tell, because they are never renewed."""
+        """A restored etcd may lack our key and leases. Those that are renewed at all would tell only much later."""
         self._peer_key.may_be_lost.set()
+        self._live_lease.renew_soon()
         if self._valkey:
             self._valkey.etcd_lease.rotate()
         for lease in (self.expiring_lease, self._impact_lease, self.response_store.lease, *self._crash_handling):

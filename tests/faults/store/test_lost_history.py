@@ -15,7 +15,8 @@ from infctl.sdk import AsyncClient, ToolOutcomeUnknown
 from infctl.store.codec import encode
 from infctl.store.records.cluster import Host
 from infctl.store.stamp import now_ms
-from tests.support.clients.stream_client import body, until, watch
+from tests.support.clients.conversations import in_background
+from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clients.traffic import traffic
 from tests.support.clusters.cluster import BIN
 from tests.support.clusters.templated import templated
@@ -155,6 +156,17 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
             await assert_not_run_again(cluster, paid)
             assert await run_tool(cluster)
         assert not load.failures
+
+
+@pytest.mark.simulated
+async def test_streams_are_recorded_again_within_seconds_of_a_wipe(tmp_path):
+    async with templated(tmp_path, nodes=1, replicas=1) as cluster:
+        seen = Seen()
+        async with in_background(watch(cluster.url, body(tokens=5000), seen, timeout=600)):
+            await until(lambda: seen.ids, 30, "the answer begins")
+            await restore(cluster)
+            await until(lambda: cluster.stream(seen.stream), 10, "the stream has a record", every=0.5, exactly=True)
+            assert not seen.done
 
 
 @pytest.mark.long

@@ -40,6 +40,10 @@ class HeldLease:
         """Whether the lease was renewed within its TTL, so that no peer can consider us gone."""
         return bool(self.id) and self._keeper is not None and self._keeper.holding is LeaseState.HELD
 
+    def renew_soon(self) -> None:
+        if self._keeper is not None:
+            self._keeper.renew_soon()
+
     async def run(self) -> None:
         is_first = True
         while True:
@@ -102,6 +106,10 @@ class LeasePool:
     def release(self, stream_id: str) -> None:
         if (lease := self._lease_of.pop(stream_id, None)) is not None:
             self._streams[lease].discard(stream_id)
+
+    def renew_soon(self) -> None:
+        for lease in self._streams:
+            lease.renew_soon()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
