@@ -8,8 +8,7 @@ import pytest
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
 
-# One short turn each: a prefill of over 2 s counts as a stall, and moves the chat to the other group.
-NOTES = [f"Shelf {number} holds jars of plum jam." for number in range(8)]
+NOTES = [f"Shelf {number} holds jars of plum jam." for number in range(8)]  # short turns, which seldom stall an engine
 
 
 def test_later_turns_stay_with_their_group_and_are_cached(smollm):
@@ -24,6 +23,14 @@ def test_later_turns_stay_with_their_group_and_are_cached(smollm):
         lines = http.get(f"{admin}/metrics").text.splitlines()
         return sum(float(line.split()[-1]) for line in lines if "_total{" in line and series in line)
 
+    def wait_for_both_groups():
+        """On a busy machine a turn can look like a stall, and so short a chat would then go to the other group."""
+        smollm.wait_ready()
+        deadline = time.monotonic() + 60
+        while 'infctl_gateway_endpoints{state="ready"} 2' not in http.get(f"{admin}/metrics").text:
+            assert time.monotonic() < deadline, "the gateway does not see both groups ready"
+            time.sleep(0.2)
+
     (gateway,) = json.loads(smollm.infctl("get", "gateways", "-o", "json"))["items"]
     admin = gateway["status"]["admin"]
     messages = []
@@ -34,6 +41,7 @@ def test_later_turns_stay_with_their_group_and_are_cached(smollm):
         for note in NOTES:
             prompt, _ = turn(note, **{"x-infctl-group": "smollm2-1"})  # by load alone, the other group would be next
         for question in ("What is on shelf 3?", "And on shelf 4?"):
+            wait_for_both_groups()
             longer, cached = turn(question)
             assert prompt <= cached < longer
             prompt = longer

@@ -107,7 +107,7 @@ async def check_gap_is_filled(cluster, path):
 async def check_deleted_prefix_is_stored_again(cluster, path):
     """The store is emptied between two turns, while the engine keeps the conversation cached."""
     prompt = prompt_of("deleted", 1000)
-    await store_prompt(cluster, prompt[:300])
+    await store_prompt(cluster, prompt[:320])  # whole pages of any size, so that no write is under way in the sweep
     sweep(Order(str(folder_of(str(path), "default", "tiny")), clean=True, drop=["*"]))
     before = (await read_counts(cluster, "a"))["written"]
     for end in (450, 600, 750, 900):
