@@ -42,10 +42,11 @@ def end(child, code):
         ({0: -9, 1: 1}, PEER_LOST, 0),
         ({0: -9, 1: -9, 2: -9}, "", 0),
         ({2: -9, 1: 1}, PEER_LOST, 2),
+        ({2: -9, 1: 1}, f"Subprocess scheduler_1 (pid=7) crashed with exit code -9.\n{PEER_LOST}", 2),
         ({1: 1}, "", 1),
         ({1: 1, 2: -9, 0: -9}, "SIGQUIT received. It usually means one child failed.", 1),
     ],
-    ids=["main killed", "children die with main", "peer killed", "alone", "main cleans up"],
+    ids=["main killed", "children die with main", "peer killed", "and reported", "alone", "main cleans up"],
 )
 async def test_on_one_host_when_rank_0_is_noticed_first(tmp_path, exits, output, blamed):
     spec = GroupSpec(name="g", pool="p", node="n", model_path="/m", max_running=1, max_queued=1)

@@ -79,13 +79,14 @@ def _find_first_death(launch: Launch, noticed: WatchedProcess, output: str) -> W
             other.read_status()
             dying.append(other)
     main = launch.tree.main
-    # children are killed with their parent; otherwise a signal comes before an exit code
+    # Children are killed with their parent; otherwise a signal comes before an exit code. A kill that the output
+    # reports raises the precedence of all processes alike, so each is also rated by its status alone.
     return max(
         dying,
         key=lambda process: (
             process.ident == main,
             process.title == noticed.parent,
-            precedence(process.status, output),
+            min(precedence(process.status, output), precedence(process.status, "")),
         ),
     )
 
