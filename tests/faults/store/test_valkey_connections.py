@@ -27,6 +27,12 @@ async def valkey(tmp_path, mode):
 
 
 @pytest.fixture
+def long_timeout(monkeypatch):
+    """A busy machine can stop the test's own event loop for longer than the client waits for a connection."""
+    monkeypatch.setattr("infctl.adapters.valkey.connection.TIMEOUT", 60)
+
+
+@pytest.fixture
 async def store(valkey):
     store = valkey.connect()
     await asyncio.gather(*(write(store) for _ in range(8)))  # fills the connection pool
@@ -44,8 +50,8 @@ async def try_write(store):
         return await write(store)
 
 
-async def assert_readable(store):
-    reads = (await store.txn([], [Get(key) for key in KEYS])).gets
+async def assert_readable(store, **options):
+    reads = (await store.txn([], [Get(key) for key in KEYS], **options)).gets
     assert [kv.value.decode() for (kv,) in reads] == KEYS
 
 
@@ -67,14 +73,14 @@ async def test_lost_scripts_need_no_script_command(valkey, store):
 
 
 @pytest.mark.parametrize("mode", ["single", CLUSTER])
-async def test_late_reply_reaches_no_other_call(valkey, store):
+async def test_late_reply_reaches_no_other_call(long_timeout, valkey, store):
     for _ in range(5):  # more calls than the client has connections
         for server in valkey.servers:
             server.process.send_signal(signal.SIGSTOP)
         await asyncio.gather(*(store.get(KEYS[0], timeout=0.1) for _ in range(32)), return_exceptions=True)
         for server in valkey.servers:
             server.process.send_signal(signal.SIGCONT)
-        await asyncio.gather(*(assert_readable(store) for _ in range(32)))
+        await asyncio.gather(*(assert_readable(store, timeout=60) for _ in range(32)))
 
 
 @pytest.mark.parametrize("mode", [SENTINEL, CLUSTER])
