@@ -94,7 +94,7 @@ async def test_a_prompt_whose_slices_lose_their_engine_goes_to_another(tmp_path)
 @pytest.mark.parametrize(
     ("engine_args", "options", "has_sessions"),
     [
-        pytest.param((), {}, False, id="plain"),
+        pytest.param((), {}, False, id="plain", marks=pytest.mark.long),
         pytest.param(NO_KV_EVENTS, {"gateways": 3}, False, id="three gateways without KV events"),
         pytest.param(("--attn-dp-size=2",), {"tp": 2}, True, id="attention ranks and sessions"),
         pytest.param((), {"gateways": 3}, True, id="three gateways and sessions", marks=pytest.mark.long),

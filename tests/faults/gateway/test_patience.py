@@ -31,7 +31,9 @@ def count(outcomes):
     return Counter(outcome.kind for outcome in outcomes)
 
 
-@pytest.mark.parametrize(("per_second", "stream"), [(12, False), (12, True), (5, False)])
+@pytest.mark.parametrize(
+    ("per_second", "stream"), [(12, False), (12, True), pytest.param(5, False, marks=pytest.mark.long)]
+)
 async def test_capacity_reaches_clients_that_hang_up(tmp_path, per_second, stream):
     seconds = 60
     async with slow_group(tmp_path) as cluster:

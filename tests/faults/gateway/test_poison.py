@@ -305,7 +305,7 @@ async def test_more_suspects_of_two_gateways_start_apart(tmp_path, count, tokens
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("count", [6, 10])
+@pytest.mark.parametrize("count", [6, pytest.param(10, marks=pytest.mark.long)])
 async def test_requests_that_start_in_a_crash_are_left_to_their_clients(tmp_path, count):
     """A replay would end a second engine if one is poison. The second gateway has a single one of them."""
     async with running(tmp_path, tuple("abc"), tp=1, sim=("--sim-prefill-rate=500",)) as cluster:

@@ -22,7 +22,7 @@ async def send_beside(cluster, request, streams):
     return error
 
 
-@pytest.mark.parametrize("gateways", [1, 2])
+@pytest.mark.parametrize("gateways", [pytest.param(1, marks=pytest.mark.long), 2])
 async def test_poison_costs_one_engine_while_a_load_limit_rises(tmp_path, gateways):
     """The group that tries the higher limit has more requests than any has survived."""
     sim = (*SIM, "--sim-decode-seconds=0.05", "--sim-crash-above-running=19", "--sim-load-seconds=10")
