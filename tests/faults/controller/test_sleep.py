@@ -58,7 +58,6 @@ async def test_an_idle_pool_sleeps_and_only_a_request_wakes_it(cluster):
     await assert_served(cluster, "a")
 
 
-@pytest.mark.long
 async def test_steady_traffic_starves_no_other_model_even_if_the_leader_dies(cluster):
     await deploy(cluster, "b", "--min", "0", "--min-stay", "1s")
     assert list(await cluster.groups()) == ["b-0"]
