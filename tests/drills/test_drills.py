@@ -32,7 +32,6 @@ def test_a_remote_cluster_is_drilled_only_if_its_policy_allows_it(dev: Dev, tmp_
     assert failed(report) == [], output
 
 
-@pytest.mark.long
 def test_a_drill_passes_on_a_dev_cluster(dev: Dev) -> None:
     _, report, output = dev.drill("kill-gateway")
     assert report["status"]["verdict"] != "stopped", output

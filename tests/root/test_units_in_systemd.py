@@ -231,7 +231,7 @@ async def test_killed_daemon_restarts_and_keeps_folders(systemd: RealSystemd, tm
         assert systemd.read("/run/infctl/node/keys/a.yaml") == "kept\n"
 
 
-@pytest.mark.parametrize("workers", [pytest.param("1", marks=pytest.mark.long), "2"])
+@pytest.mark.parametrize("workers", ["1", "2"])
 async def test_client_port_outlives_a_killed_gateway(systemd: RealSystemd, tmp_path: Path, workers: str) -> None:
     (port,) = free_ports(1)
 

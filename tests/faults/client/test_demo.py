@@ -88,7 +88,6 @@ def test_without_a_fault_nothing_moves(tmp_path: Path) -> None:
     assert report["replayed_tokens"] == 0
 
 
-@pytest.mark.long
 def test_text_report_for_several_streams(tmp_path: Path) -> None:
     process = run_demo(tmp_path, "--streams", "4")
     assert process.returncode == 0, process.stderr

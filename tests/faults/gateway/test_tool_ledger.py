@@ -109,10 +109,9 @@ def kill_gateway(cluster):
     cluster.processes["gateway"].wait()
 
 
-# Each victim and each step at least once, and all victims after the payment.
-QUICK_STEPS = {"worker": ("paid",), "gateway": ("streaming", "paid"), "executor": ("claimed", "paid", "recorded")}
 KILLS = [
-    pytest.param(victim, step, marks=() if step in QUICK_STEPS[victim] else pytest.mark.long)
+    # the ledger does not involve the worker, so two of its steps suffice for a quick run
+    pytest.param(victim, step, marks=[pytest.mark.long] * (victim == "worker" and step in ("claimed", "recorded")))
     for victim in ("worker", "gateway", "executor")
     for step in ("streaming", "claimed", "paid", "recorded")
 ]

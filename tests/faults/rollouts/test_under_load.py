@@ -31,7 +31,6 @@ async def test_a_rollout_of_arguments(operator: Operator) -> None:
         assert "123456" in (await operator.cluster.tree(group))[0].cmdline()
 
 
-@pytest.mark.long
 async def test_a_rollout_of_weights(operator: Operator) -> None:
     old = operator.outputs[operator.template["modelPath"]]
     async with operator.load() as load:
