@@ -46,6 +46,7 @@ class LeaseKeeper:
         self._clock: LeaseClock | None = None
         self._reported_state = LeaseState.HELD
         self._tasks: list[asyncio.Task[None]] = []
+        self._is_renewal_urgent = False
         self._renewed = asyncio.Event()
         self.lost = asyncio.Event()
         self.uncertain = asyncio.Event()
@@ -90,10 +91,11 @@ class LeaseKeeper:
 
     def renew_soon(self) -> None:
         """Renew ahead of time, which shows whether a restored store still has the lease."""
-        if self._tasks:
+        if self._tasks and not self._is_renewal_urgent:  # or frequent calls would cancel every renewal
+            self._is_renewal_urgent = True
             renewal = self._tasks[0]
             renewal.cancel()
-            self._tasks[0] = asyncio.create_task(self._renew(is_urgent=True), name=renewal.get_name())
+            self._tasks[0] = asyncio.create_task(self._renew(), name=renewal.get_name())
 
     async def stop(self, *, revoke: bool = True, timeout: float = 2.0) -> None:
         """Stop renewing. With `revoke` the keys are deleted now or, if the store is unavailable, at expiry."""
@@ -123,12 +125,11 @@ class LeaseKeeper:
             raise InvariantBroken("the lease was not granted yet")
         return self._clock
 
-    async def _renew(self, *, is_urgent: bool = False) -> None:
+    async def _renew(self) -> None:
         failed = False
         while not self._granted_clock.lost:
             wait = self._granted_clock.next_renewal(self._now())
-            await self._sleep(min(wait, RETRY_S) if failed or is_urgent else wait)
-            is_urgent = False
+            await self._sleep(min(wait, RETRY_S) if failed or self._is_renewal_urgent else wait)
             sent_at = self._now()
             try:
                 ttl = await self._store.keep_alive(self._granted_clock.lease, timeout=RENEWAL_TIMEOUT_S)
@@ -143,6 +144,7 @@ class LeaseKeeper:
                 self._clock = self._granted_clock.renewed(ttl, sent_at)
                 failed = False
                 self._renewed.set()
+            self._is_renewal_urgent = False
             self._notify()
 
     async def _watch_deadline(self) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 
+from infctl.store.lease_keeper import LeaseKeeper
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE, LeasePool, RotatingLease
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from tests.support.store.memory_store import MemoryStore
@@ -30,3 +31,12 @@ async def test_a_pool_reuses_the_room_of_ended_streams():
         pool.release(f"r{number}")
         assert pool.assign(f"s{number}") in leases
     assert len(leases) == 3
+
+
+async def test_frequent_checks_do_not_keep_a_lease_from_being_renewed():
+    async with LeaseKeeper(MemoryStore(), 600) as keeper, asyncio.timeout(10):
+        first_deadline = keeper.deadline
+        while keeper.deadline == first_deadline:
+            keeper.renew_soon()
+            await asyncio.sleep(0)
+        assert keeper.deadline > first_deadline
