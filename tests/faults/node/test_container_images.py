@@ -38,6 +38,8 @@ from tests.support.processes.podman import private_podman
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 
 IMAGE = "localhost/engine:1"
+# An image with this variable uses the host's bytecode. Without it, the first engine compiles all that it imports.
+COMPILED = {"PYTHONPYCACHEPREFIX": ""}
 
 
 @pytest.fixture
@@ -45,7 +47,7 @@ def podman(monkeypatch):
     with private_podman() as podman:
         for name, value in podman.env.items():
             monkeypatch.setenv(name, value)
-        podman.import_image(IMAGE, BUILD="1")
+        podman.import_image(IMAGE, BUILD="1", **COMPILED)
         yield podman
 
 
@@ -177,7 +179,7 @@ async def test_pull_precedes_drain_and_digest_is_pinned(tmp_path, podman):
             await operator.apply()
             await wait_for_message("waiting for the image on node/n1: cannot pull")
             registry.sends_layers.clear()
-            registry.publish("2", BUILD="2")
+            registry.publish("2", BUILD="2", **COMPILED)
             await wait_for_message(f"pulling {registry.repository}:2: Copying blob")
             assert await operator.launches() == launches and not await cluster.events("group.draining")
             registry.sends_layers.set()
@@ -246,6 +248,7 @@ async def test_image_rollout_on_two_hosts(tmp_path, podman):
 
 @pytest.mark.long
 async def test_image_runs_as_engine_user(tmp_path, podman):
+    podman.import_image(IMAGE)  # so that this user writes bytecode
     settings = lenient_timers(tmp_path, engineUser="nobody")
     async with running(tmp_path / "c", ["a"], image=IMAGE, **settings) as cluster:
         assert {process.username() for process in await cluster.tree("a")} == {"nobody"}
@@ -301,6 +304,7 @@ async def test_image_reads_the_hub_cache_and_keeps_its_own(tmp_path, podman):
     def run_inside(script):
         return podman.run("exec", *podman.list_containers(), "sh", "-ec", script)
 
+    podman.import_image(IMAGE)  # so that it writes bytecode
     spec = {"image": IMAGE, "modelPath": str(write_hub_cache(tmp_path / "hub")), **SPEC}
     folders = "$SGLANG_JIT_CACHE_DIR ~/.cache/huggingface $PYTHONPYCACHEPREFIX"
     async with running(tmp_path / "c", ["a"], tp=1, **lenient_timers(tmp_path), **spec) as cluster:
