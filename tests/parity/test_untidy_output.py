@@ -112,7 +112,7 @@ async def check_calls(engine, parser, text, random):
     assert all(call in calls for call in streamed_calls[len(sent) :]), text
 
 
-@pytest.mark.parametrize("seeds", [150, pytest.param(1500, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("seeds", [50, pytest.param(1500, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
 async def test_tool_parsers_agree_with_sglang(rig, seeds, subtests):
     engine = await rig.start(QWEN_3)  # its parser routes take any parser's name
     for parser in STREAMED_FORMATS:

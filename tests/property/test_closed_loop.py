@@ -131,7 +131,7 @@ def test_steady_load_does_not_oscillate(workload, load_seconds):
     assert 3 <= counts[-1] <= 8, counts
 
 
-@pytest.mark.parametrize(("period", "load_seconds"), [(60, 60), (900, 540)])
+@pytest.mark.parametrize(("period", "load_seconds"), [pytest.param(60, 60, marks=pytest.mark.long), (900, 540)])
 def test_bursts_scale_up_and_the_groups_stay(period, load_seconds):
     def bursts(now):
         return 50 if now % period < TICK else 0

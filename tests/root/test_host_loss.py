@@ -65,7 +65,9 @@ async def wait_for_endpoint_state(cluster: HostedCluster, state: str | None) -> 
     await until(has_state, why=f"the endpoint is {state}")
 
 
-@pytest.mark.parametrize("over", [("a",), ("a", "b")], ids=["one-host", "two-hosts"])
+@pytest.mark.parametrize(
+    "over", [pytest.param(("a",), marks=pytest.mark.long), ("a", "b")], ids=["one-host", "two-hosts"]
+)
 async def test_owner_cut_from_etcd_keeps_launch(cluster: HostedCluster, over: tuple[str, ...]) -> None:
     first = await serve(cluster, cluster.spread(over=over, engine_args=SLOW))
     assert cluster.hosts.a.address in first.url

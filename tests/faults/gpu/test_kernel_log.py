@@ -202,8 +202,8 @@ def storm(pipe: Pipe, count: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", WRITER, str(pipe.write), str(count)], pass_fds=[pipe.write])
 
 
-async def test_storm_is_aggregated_without_loss(pipe: Pipe, tmp_path: Path) -> None:
-    count = 100_000
+@pytest.mark.parametrize("count", [20_000, pytest.param(100_000, marks=pytest.mark.long)])
+async def test_storm_is_aggregated_without_loss(pipe: Pipe, tmp_path: Path, count: int) -> None:
     received = EventLog()
     async with reading(pipe.path, tmp_path, received) as log:
         begun = time.monotonic()
