@@ -502,7 +502,8 @@ class Components:
             demand=demand, tls=auth.tls if settings.worker <= 1 else None,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
-        streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
+        is_guarded = access.knows_operators or access.owner_only
+        streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, is_guarded)
         # Only the supervisor reaches a worker's port, and it has checked the caller.
         credentials = (None, None) if settings.worker else (access.admin_token_file, access.admin_tls)
         readers = ReadAccess(*credentials, self._log, "the admin port")

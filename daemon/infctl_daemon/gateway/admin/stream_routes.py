@@ -38,7 +38,7 @@ _encode_json = msgspec.json.Encoder().encode
 
 @dataclass(eq=False)
 class StreamRoutes:
-    """`guarded`: the admin port requires a token or a certificate."""
+    """`guarded`: the admin port requires a token or a certificate, or answers only its own user and root."""
 
     context: GatewayContext
     registry: StreamRegistry
