@@ -26,7 +26,7 @@ def test_key_new_prints_key_and_saves_entry(tmp_path: Path) -> None:
     assert "No gateway accepts this key yet" in by_hand.stderr and "--in-cluster" in by_hand.stderr
     with open(file, "a") as out:
         out.write(by_hand.stderr)
-    assert [key.name for key in load_keys(file)] == ["amy", "bob"]
+    assert [key.name for key in load_keys(file).api_keys()] == ["amy", "bob"]
 
 
 def test_key_new_prints_nothing_on_error(tmp_path: Path) -> None:

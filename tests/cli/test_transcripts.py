@@ -267,6 +267,9 @@ SESSIONS: dict[str, str] = {
         auth key new amy --keys-file keys.yaml
         ! auth key new amy --keys-file keys.yaml""",
     "auth.key.ls": "auth key ls -o json",
+    "auth.key.set": """
+        auth key set amy --set concurrent=8
+        auth key set amy --set concurent=8""",
     "auth.key.revoke": "auth key revoke 3f2a",
     "login": """
         login

@@ -173,6 +173,25 @@ def test_serving_continues_while_etcd_cannot_start(home):
             process.terminate()
 
 
+def complete(home, key=""):
+    body = {"model": "demo", "prompt": "The", "max_tokens": 2}
+    return httpx.post(f"{home.url}/v1/completions", json=body, headers={"x-api-key": key}, timeout=60, trust_env=False)
+
+
+def limit_and_revoke_during_a_stream(home):
+    """The stream outlasts a change of its key, and its owner can read it."""
+    body = {"prompt": "The", "max_tokens": 4000, "ignore_eos": True, "stream": True}
+    url = f"{home.url}/v1/completions"
+    with httpx.stream("POST", url, json=body, headers={"x-api-key": KEY}, timeout=60, trust_env=False) as stream:
+        key_id = home.infctl("auth", "key", "set", "amy", "--set", "models=[other]").split()[1].rstrip(":")
+        wait_for(lambda: complete(home, KEY).status_code == 404)
+        shown = home.infctl("streams", "show", stream.headers["x-infctl-request-id"], "--tokens", "-o", "json")
+        assert '"text"' in shown
+        assert "no key is left" in home.run("auth", "key", "revoke", key_id).stderr
+        assert "revocation of its API key" in stream.read().decode()
+    assert [complete(home, key).status_code for key in (KEY, "")] == [401, 401]
+
+
 def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
     contexts = save_context(
         Context("mine", ("127.0.0.1:1",)), make_current=True, path=tmp_path / "config/infctl/config.toml"
@@ -182,7 +201,14 @@ def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
         argv, env=home.env, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as serve:
         try:
-            read_until(serve.stdout, "stop with Ctrl-C")
+            home.url = re.search(r"serving .+ at (\S+)", read_until(serve.stdout, "stop with Ctrl-C"))[1]
+            import_key = ("auth", "key", "new", "amy", "--in-cluster", "--from-file", "-")
+            assert "pass --yes" in home.run(*import_key, stdin=KEY).stderr
+            assert complete(home).status_code == 200
+            assert KEY not in home.infctl(*import_key, "--yes", stdin=f"{KEY}\r\n")
+            wait_for(lambda: complete(home).status_code == 401)
+            flush = httpx.post(f"{home.url}/flush_cache", headers={"x-api-key": KEY}, timeout=60, trust_env=False)
+            assert flush.status_code == 403
             home.infctl("drain", "group/demo-0", "--yes", "-m", "test")
             records = json.loads((tmp_path / "state/infctl/serve/0/processes.json").read_text())
             os.kill(next(record["pid"] for record in records if record["name"] == "gateway"), signal.SIGKILL)
@@ -196,14 +222,15 @@ def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
     assert (load_contexts(contexts).current, list(load_contexts(contexts).contexts)) == ("mine", ["mine"])
 
     # fewer replicas, a group that was drained, and flags that change the canary's answer
-    with serving(home, "--engine", "sim", "--sim-seed", "7", "--cors-origins", "*"):
+    with serving(home, "--engine", "sim", "--sim-seed", "7", "--sim-decode-seconds", "0.05", "--cors-origins", "*"):
         groups = home.groups()
         assert list(groups) == ["demo-0"] and groups["demo-0"]["generation"] == 2
         body = {"model": "any", "prompt": "The", "max_tokens": 2, "stream": True}
-        page = {"origin": "https://chat.example"}
+        page = {"origin": "https://chat.example", "authorization": f"Bearer {KEY}"}
         stream = httpx.post(f"{home.url}/v1/completions", json=body, headers=page, timeout=60, trust_env=False)
         assert stream.text.endswith("data: [DONE]\n\n") and "\nid:" not in stream.text
         assert "access-control-allow-origin" in stream.headers
+        limit_and_revoke_during_a_stream(home)
 
 
 @pytest.mark.long

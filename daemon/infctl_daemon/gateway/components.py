@@ -1,6 +1,5 @@
 """Builds every object of a gateway, lowest layer first, and connects them."""
 
-import dataclasses
 import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -148,6 +147,7 @@ class Components:
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []
         self._exporter: OtlpExporter | None = None
+        self._auth = AuthMiddleware(settings.access, self._log, self.context.counters, settings.usage_descriptor)
         self._build_routing(tokenizers)
         self._build_journal()
         self._build_scheduler()
@@ -253,14 +253,17 @@ class Components:
         context = self.context
         keys = context.keys
         quota = self.settings.journal.quota
-        limits = dataclasses.replace(self.settings.storage, has_keys=self.settings.access.closed)
+        limits = self.settings.storage
+        has_keys = self._auth.has_keys
         self._compactor = Compactor(self.store, keys, self.settings.journal.compact)
         if self._valkey:
-            self.budget = StorageBudget(self.request_store, keys.valkey_usage, limits, quota)
-            etcd_limits = BudgetSettings(has_keys=limits.has_keys)
-            self._etcd_budget = StorageBudget(self.store, keys.etcd_usage, etcd_limits, quota, self._compactor)
+            self.budget = StorageBudget(self.request_store, keys.valkey_usage, limits, quota, None, has_keys)
+            etcd_limits = BudgetSettings()
+            self._etcd_budget = StorageBudget(
+                self.store, keys.etcd_usage, etcd_limits, quota, self._compactor, has_keys
+            )
         else:
-            self.budget = StorageBudget(self.store, keys.etcd_usage, limits, quota, self._compactor)
+            self.budget = StorageBudget(self.store, keys.etcd_usage, limits, quota, self._compactor, has_keys)
             self._etcd_budget = self.budget
         self.blocks = BlockStore(
             self.request_store,
@@ -451,7 +454,7 @@ class Components:
             access_log=self._access_log,
         )  # fmt: skip
         registry.observers.insert(registry.observers.index(requests), usage)
-        auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
+        auth = self._auth
         self._revoker = Revoker(auth.api_keys, registry)
         self._shedder = LoadShedder(context, self.poller, self.last_seen)
         names = ModelNames(table, settings.default_model, settings.accept_any_model, settings.lone_model_takes_any_name)
@@ -485,7 +488,7 @@ class Components:
             responses=ResponsesRoutes(responses, retries),
             tools=ToolRoutes(ledger),
             operator=OperatorRoutes(
-                table, self._make_session(0, 64, self._engine_ssl), access, Aborter(requests, peers, table)
+                table, self._make_session(0, 64, self._engine_ssl), auth, Aborter(requests, peers, table)
             ),
             usage=usage,
             shedder=self._shedder,

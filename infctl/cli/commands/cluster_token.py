@@ -14,8 +14,7 @@ from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.connect import open_cluster
 from infctl.client.diagnose.cluster_doctor import require_safe_roles
 from infctl.client.hosts import api
-from infctl.client.hosts.tokens import create_token
-from infctl.client.ops import cluster_keys
+from infctl.client.hosts.tokens import create_token, list_tokens, revoke_token
 from infctl.client.ops.identities import require_controls
 from infctl.domain.errors import NodeUnreachable, UsageError
 from infctl.domain.ids import check_name
@@ -96,7 +95,7 @@ def ls(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
 
     async def read() -> list[dict[str, Any]]:
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
-            return await cluster_keys.list_entries(store, keys.join_tokens)
+            return await list_tokens(store, keys)
 
     tokens = [
         {"id": token["id"], "kind": token["kind"], "name": token["name"], "expires": text_of(token["expires"] * 1000)}
@@ -110,7 +109,7 @@ def revoke(
 ) -> None:
     async def delete() -> None:
         async with open_cluster(cluster_flags.resolve()) as (store, keys):
-            await cluster_keys.revoke(store, keys, "token", token_id)
+            await revoke_token(store, keys, token_id)
 
     run_async(delete())
     io.out(f"token {token_id} revoked")

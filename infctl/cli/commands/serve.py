@@ -156,7 +156,7 @@ def serve(
         return plan
 
     def announce(plan: ServePlan, url: str, task: str) -> None:
-        print_first_request(plan.model, url, task, needs_key="client" in plan.keys)
+        print_first_request(plan.model, url, task, needs_key=plan.needs_key)
         show_progress(
             f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}"
         )

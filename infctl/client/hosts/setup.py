@@ -7,7 +7,7 @@ step can be repeated; no file or unit that was there before is taken over.
 import secrets
 import socket
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -34,7 +34,7 @@ from infctl.client.hosts.settings_rollout import change_settings
 from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, digest_of, read_state, require_state
 from infctl.client.hosts.tokens import Token, create_token
 from infctl.client.ops import auth_certs
-from infctl.client.ops.cluster_keys import store_key
+from infctl.client.ops.cluster_keys import ClusterKeys
 from infctl.config.context import config_home
 from infctl.config.security.api_keys_edit import PREFIX
 from infctl.domain.errors import Conflict, UsageError
@@ -162,7 +162,9 @@ async def _set_up_etcd(registry: Registry, state: HostState) -> None:
     await registry.create_settings(state.cluster)
     await registry.store.put(registry.keys.dedicated, b"{}")
     await registry.store.put(registry.keys.ca_digest, snapshots.read_ca_digest())
-    await store_key(registry.store, registry.keys, {"name": "first", "sha256": digest_of(FIRST_KEY.read_text())})
+    first_key = {"name": "first", "sha256": digest_of(FIRST_KEY.read_text())}
+    with suppress(Conflict):  # it has been changed or revoked since an interrupted run
+        await ClusterKeys(registry.store, registry.keys).add(first_key)
 
 
 async def join(options: HostOptions, token: Token) -> None:

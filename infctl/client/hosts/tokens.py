@@ -1,21 +1,25 @@
 """Tokens for `join` and `login`. Each says where the control hosts are, and has the CA's digest and a secret."""
 
 import base64
+import json
 import secrets
 import ssl
 import time
 from collections.abc import Sequence
 from hashlib import sha256
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from infctl.client.hosts.state import digest_of
+from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.auth_certs import parse_address
+from infctl.client.ops.revocation import put_revocation
 from infctl.config.host_address import host_address
 from infctl.domain.api_key import ID_LENGTH
-from infctl.domain.errors import UsageError
-from infctl.ports.store import Store
+from infctl.domain.errors import NotFound, UsageError
+from infctl.ports.store import Delete, Store
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records.access import TokenRecord
@@ -77,3 +81,18 @@ async def create_token(
     record = TokenRecord(digest=digest_of(token.secret), kind=kind, expires=time.time() + ttl, name=name)
     await store.put(token_key(keys, token.secret), encode(record))
     return token
+
+
+async def list_tokens(store: Store, keys: Keys) -> list[dict[str, Any]]:
+    """Return the tokens' records, each with its `id`."""
+    prefix = keys.join_tokens
+    return [{"id": kv.key.removeprefix(prefix), **json.loads(kv.value)} for kv in (await store.range(prefix)).kvs]
+
+
+async def revoke_token(store: Store, keys: Keys, token_id: str) -> None:
+    """Raises NotFound."""
+    key = keys.join_tokens + token_id
+    if (kv := await store.get(key)) is None:
+        raise NotFound("no token has this id", hint="ls shows the ids")  # it may be the secret itself
+    event = operator_event("token.revoked", f"token/{token_id}", "")
+    await audited_write(store, keys, [], [Delete(key), put_revocation(keys, key, kv.value)], event)

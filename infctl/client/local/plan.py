@@ -63,6 +63,15 @@ class Layout:
         return self.root / "drill-keys.json"
 
     @property
+    def api_keys(self) -> Path:
+        return self.root / "api-keys.json"
+
+    @property
+    def key_required(self) -> Path:
+        """The file whose presence keeps `infctl serve` closed to clients without a key."""
+        return self.root / "key-required"
+
+    @property
     def sim_model(self) -> Path:
         return self.root / "model"
 

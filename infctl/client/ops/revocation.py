@@ -6,7 +6,7 @@ Invariant: a fingerprint names one credential and reveals nothing of it. Whoever
 import time
 from hashlib import sha256
 
-from infctl.ports.store import Put
+from infctl.ports.store import Put, Store
 from infctl.store.codec import Record, decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records.access import Identity
@@ -18,6 +18,12 @@ def fingerprint(keys: Keys, key: str, value: bytes) -> str:
         identity = decode(Identity, value)
         key += f" {identity.digest} {identity.incarnation}"
     return sha256(key.encode()).hexdigest()[:32]
+
+
+async def is_revoked(store: Store, keys: Keys, key: str) -> bool:
+    """`key` is that of an API key's record. Raises StoreError."""
+    suffix = f"-{fingerprint(keys, key, b'')}"
+    return any(kv.key.endswith(suffix) for kv in (await store.range(keys.revocations, keys_only=True)).kvs)
 
 
 def put_revocation(keys: Keys, key: str, value: bytes) -> Put:

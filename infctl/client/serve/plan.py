@@ -14,6 +14,7 @@ from infctl.adapters.hub_cache import find_config
 from infctl.client.local import host
 from infctl.client.local.interpreter import cached_environment
 from infctl.client.local.plan import Engine, Layout
+from infctl.client.serve.api_keys import KEY_FLAGS
 from infctl.client.serve.arguments import SglangArguments
 from infctl.client.serve.instance import DEFAULT_PORT
 from infctl.client.serve.placement import Placement, place
@@ -69,6 +70,7 @@ class ServePlan:
     hub_cache: str
     warm_up: bool
     notes: list[str]
+    needs_key: bool
     gateway_limits: dict[str, Any] = field(default_factory=dict)
     gpu_settings: dict[str, Any] = field(default_factory=dict)  # as in node.yaml
     runtime: str = "auto"
@@ -149,12 +151,25 @@ def make_plan(
         notes.append(
             "with one replica, requests pause after a crash until the engine is back; --replicas 2 avoids that"
         )
-    if "client" not in keys and not only_this_host(listen):
+    needs_key = "client" in keys or layout.key_required.exists()
+    if needs_key and "client" not in keys:
+        notes.append("clients need a key, because one was made for this port; infctl auth key ls lists the valid ones")
+    if not needs_key and not only_this_host(listen):
         notes.append(f"anyone who can reach {listen} can use the model; set --api-key")
     cache = value_of(arguments.rest, "--download-dir")
     cache = os.path.abspath(cache) if cache else ""
     return ServePlan(
-        model, document, listen, keys, tls, Path.cwd(), cache, warm_up, notes, gpu_settings=placement.gpu_settings
+        model,
+        document,
+        listen,
+        keys,
+        tls,
+        Path.cwd(),
+        cache,
+        warm_up,
+        notes,
+        needs_key,
+        gpu_settings=placement.gpu_settings,
     )
 
 
@@ -291,8 +306,7 @@ def read_environment(variables: Mapping[str, str], *, is_inherited: bool) -> tup
 
 
 def _keys(arguments: SglangArguments) -> dict[str, str]:
-    flags = {"client": "--api-key", "admin": "--admin-api-key"}
-    return {principal: key for principal, flag in flags.items() if (key := arguments.text(flag))}
+    return {principal: key for principal, flag in KEY_FLAGS.items() if (key := arguments.text(flag))}
 
 
 def _tls(arguments: SglangArguments) -> tuple[str, str] | None:

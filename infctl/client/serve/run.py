@@ -7,7 +7,6 @@ process. An API key is stored only as its digest.
 import asyncio
 import contextlib
 import fcntl
-import hashlib
 import os
 import signal
 import time
@@ -22,6 +21,7 @@ from infctl.client.local.group_watch import GroupWatch
 from infctl.client.local.plan import GATEWAY, NODE, Layout, read_facts, write_json
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
 from infctl.client.ops.gateway_drain import write_gateway_intent
+from infctl.client.serve.api_keys import ServerKeys
 from infctl.client.serve.client_port import ClientPort
 from infctl.client.serve.instance import DEFAULT_PORT, Instance, list_candidates, list_instances
 from infctl.client.serve.media import media_limits, media_sources
@@ -84,6 +84,9 @@ async def serve(
                 await cluster.write_sim_model()
             async with EtcdStore(endpoints) as store:
                 await _forget_last_run(store, cluster.keys, instance, pool.name)
+                server_keys = ServerKeys(store, cluster.keys, layout)
+                async with server_keys.lock():
+                    await server_keys.start(plan.keys, lambda warning: on_progress(f"warning: {warning}"))
                 for other in (await read_prefixes(store, cluster.keys, ("pools",))).pools:
                     on_progress(
                         f"note: pool/{other} of an earlier run starts too; infctl delete pool/{other} removes it"
@@ -256,17 +259,8 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
     gateway = ["--stream-ids", "on-request", f"--default-model={plan.model}", "--lone-model-takes-any-name"]
     if cors_origins:
         gateway.append(f"--cors-origins={cors_origins}")
-    gateway.append("--public-metrics")  # who may use which route is as in SGLang, too
-    if "admin" not in plan.keys:
-        gateway.append("--open-operator-routes")
-    if "client" not in plan.keys:
-        gateway.append("--anonymous")
-    if plan.keys:
-        names = {hashlib.sha256(os.fsencode(key)).hexdigest(): name for name, key in plan.keys.items()}
-        entries = [{"name": name, "sha256": digest, "operator": name == "admin"} for digest, name in names.items()]
-        write_json(layout.root / "keys.json", {"keys": entries})
-        (layout.root / "keys.json").chmod(0o600)
-        gateway += ["--keys-file", str(layout.root / "keys.json")]
+    gateway.append("--public-metrics")  # as in SGLang, too
+    gateway += ["--keys-file", str(layout.api_keys)]
     if plan.tls:
         check_files(from_settings(["", *plan.tls, ""]), "--ssl-certfile and --ssl-keyfile", "TLS for clients")
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]

@@ -7,7 +7,7 @@ import re
 import stat
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -17,6 +17,8 @@ from infctl.domain.api_key import ApiKey, KeyLimits
 from infctl.domain.errors import ConfigError
 
 NOBODY = "anyone"  # the principal of anonymous clients
+
+type Entry = dict[str, Any]  # one item of `keys:`, without the fields that have their defaults
 
 
 def _check_principal(name: str) -> str:
@@ -59,6 +61,9 @@ class KeyPart(Part):
     models: list[str] = Field(default_factory=list)
     expires: Annotated[str, AfterValidator(_check_timestamp)] | None = None
 
+    def entry(self) -> Entry:
+        return self.model_dump(by_alias=True, exclude_defaults=True)
+
     def key(self) -> ApiKey:
         limits = KeyLimits(self.requests_per_minute, self.tokens_per_minute, self.concurrent, frozenset(self.models))
         expires = max(1.0, seconds(self.expires)) if self.expires else 0.0  # 0 is never
@@ -66,12 +71,19 @@ class KeyPart(Part):
 
 
 class KeysDocument(Part):
+    """`anonymous` and `open_operator_routes` act like the gateway's settings, but change without a restart."""
+
     api_version: Literal["infctl/v1"] = "infctl/v1"
     kind: Literal["ApiKeys"] = "ApiKeys"
+    anonymous: bool = False
+    open_operator_routes: bool = False
     keys: list[KeyPart] = Field(default_factory=list)
 
+    def api_keys(self) -> list[ApiKey]:
+        return [part.key() for part in self.keys]
 
-def load_keys(path: Path) -> list[ApiKey]:
+
+def load_keys(path: Path) -> KeysDocument:
     """Load the file. Raises ConfigError listing every problem."""
     text = read_file(path)
     try:
@@ -82,21 +94,25 @@ def load_keys(path: Path) -> list[ApiKey]:
         raise ConfigError(
             f"keys file {path} is world-writable (mode {mode:04o})", reason="KeysExposed", hint="chmod 640 it"
         )
-    return read_keys(text, str(path))
+    return _read_document(text, str(path))
 
 
 def read_keys(text: str, file: str) -> list[ApiKey]:
     """Raises ConfigError."""
+    return _read_document(text, file).api_keys()
+
+
+def _read_document(text: str, file: str) -> KeysDocument:
     documents = parse(text, file)
     if len(documents) > 1:
         fail([documents[1].problem((), "a second document; this file must contain only one")])
     if not documents:
-        return []
+        return KeysDocument()
     keys_document, problems = check(KeysDocument, documents[0])
     fail(problems)
     assert keys_document is not None
     fail(_find_duplicates(keys_document, documents[0]))
-    return [part.key() for part in keys_document.keys]
+    return keys_document
 
 
 def _find_duplicates(keys_document: KeysDocument, document: Document) -> list[Problem]:

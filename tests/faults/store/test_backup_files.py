@@ -16,8 +16,9 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.client.hosts import registry, revocations, snapshots
 from infctl.client.hosts.state import ClusterInfo, HostState, Request
 from infctl.client.hosts.tokens import create_token
-from infctl.client.ops import cluster_keys, identities
+from infctl.client.ops import identities
 from infctl.client.ops.auth_certs import create_ca
+from infctl.client.ops.cluster_keys import ClusterKeys
 from infctl.domain.errors import ConfigError, StartFailed
 from infctl.ports.store import Delete
 from infctl.store.keys import Keys
@@ -156,14 +157,16 @@ async def revoked(host):
     async with host.running() as live:
         await live.store.put(KEYS.ca_digest, b"ca")
         for name in "abc":
-            await cluster_keys.store_key(live.store, KEYS, {"name": name, "sha256": name * 64})
+            await ClusterKeys(live.store, KEYS).add({"name": name, "sha256": name * 64})
         ca = (host.etc / "ca.pem").read_text()
         token = await create_token(live.store, KEYS, "admin", [], ca, gateway_names=[], name="amy")
         await live.register(AMY)
         await live.register(replace(AMY, name="bob"))
         before = (await snapshots.take(STATE, snapshots.MANUAL)).rename(host.folder / "before.db")
+        for name in "ac":  # a change neither hides a key from its revocation nor counts as one
+            await ClusterKeys(live.store, KEYS).change(name, {"concurrent": 2})
         for name in "ab":
-            await cluster_keys.revoke(live.store, KEYS, "key", name * 12)
+            await ClusterKeys(live.store, KEYS).revoke(name * 12)
         await remove_person(live, "user/amy")
         await live.register(AMY, token.secret)
         await revocations.enforce(live, snapshots.SECRETS)
@@ -217,8 +220,8 @@ async def test_a_worker_repeats_revocations_but_makes_none(host, revoked, monkey
         (host.folder / "worker/revocations").write_text(entries)
         for number in range(3):
             digest = hashlib.sha256(bytes(number)).hexdigest()
-            await cluster_keys.store_key(restored.store, KEYS, {"name": "more", "sha256": digest})
-            await cluster_keys.revoke(restored.store, KEYS, "key", digest[:12])
+            await ClusterKeys(restored.store, KEYS).add({"name": "more", "sha256": digest})
+            await ClusterKeys(restored.store, KEYS).revoke(digest[:12])
         assert [await sync_worker(host, restored) is None for _ in range(3)] == [True, False, True]
         assert len((await restored.store.range(KEYS.revocations)).kvs) == 5
         for folder in (host.etc, host.folder / "worker", snapshots.SECRETS):

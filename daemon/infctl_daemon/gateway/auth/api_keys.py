@@ -9,11 +9,15 @@ import hashlib
 import os
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from infctl.domain.api_key import ApiKey
 from infctl.domain.errors import ConfigError
 from infctl_daemon.runtime.file_stamp import file_stamp
 from infctl_daemon.runtime.log import Logger, error_fields
+
+if TYPE_CHECKING:
+    from infctl.config.security.api_keys import KeysDocument
 
 POLL_INTERVAL = 1.0  # a revoked key starts requests for at most this long
 
@@ -29,9 +33,15 @@ class ApiKeyStore:
         self._keys: dict[bytes, ApiKey] = {}
         self._certificates: dict[str, ApiKey] = {}
         self._ids: set[str] = set()
+        self.allows_anonymous = False
+        self.opens_operator_routes = False
         self._stamp = file_stamp(self.path)
         if path is not None:
             self._replace(_load(path))
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._ids
 
     def of(self, key: str) -> ApiKey | None:
         """Return the entry for a client's key, even if it has expired."""
@@ -47,11 +57,11 @@ class ApiKeyStore:
         if not missing or self.path is None:
             return set()
         try:
-            keys = await asyncio.to_thread(_load, self.path)
+            document = await asyncio.to_thread(_load, self.path)
             is_empty = not self.path.stat().st_size  # as for the whole time that `COMMAND > FILE` runs
         except ConfigError, OSError:
             return set()
-        return set() if is_empty else missing - {key.id for key in keys}
+        return set() if is_empty else missing - {key.id for key in document.api_keys()}
 
     async def run(self) -> None:
         """Poll the file for changes until cancelled."""
@@ -61,15 +71,18 @@ class ApiKeyStore:
                 continue
             self._stamp = stamp
             try:
-                keys = await asyncio.to_thread(_load, self.path)
+                document = await asyncio.to_thread(_load, self.path)
             except ConfigError as error:
                 self._log.error("the new keys file cannot be used; keeping the previous keys", **error_fields(error))
                 continue
-            self._replace(keys)
-            self._log.info("keys.read", file=str(self.path), keys=len(keys))
+            self._replace(document)
+            self._log.info("keys.read", file=str(self.path), keys=len(document.keys))
 
-    def _replace(self, keys: list[ApiKey]) -> None:
+    def _replace(self, document: KeysDocument) -> None:
         now = time.time()
+        keys = document.api_keys()
+        self.allows_anonymous = document.anonymous
+        self.opens_operator_routes = document.open_operator_routes
         self._keys = {self._keyed_hash(key.digest): key for key in keys if key.digest}
         self._ids = {key.id for key in keys}
         self._certificates = {key.name: key for key in keys if not key.digest}
@@ -80,7 +93,7 @@ class ApiKeyStore:
         return hashlib.blake2b(digest, key=self._secret, digest_size=32).digest()
 
 
-def _load(path: Path) -> list[ApiKey]:
+def _load(path: Path) -> KeysDocument:
     from infctl.config.security.api_keys import load_keys  # pydantic: not needed by a gateway without keys
 
     return load_keys(path)

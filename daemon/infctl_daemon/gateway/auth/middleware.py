@@ -48,10 +48,17 @@ class AuthMiddleware:
             per_address=bounds.most_per_address,
         )
         self._open_paths = OPEN | {"/metrics"} if access.public_metrics else OPEN
-        self._allows_anonymous = access.anonymous or not access.closed
+        self.access = access
         self._usage: dict[str, PrincipalUsage] = {}
         self._usage_file = None if usage_descriptor is None else UsageFile(usage_descriptor)
         self._counters = counters
+
+    def has_keys(self) -> bool:
+        """Return False while all clients are one principal."""
+        return self.access.closed and not (self.api_keys.allows_anonymous and self.api_keys.is_empty)
+
+    def opens_operator_routes(self) -> bool:
+        return self.access.open_operator_routes or self.api_keys.opens_operator_routes
 
     @web.middleware
     async def check(self, request: web.Request, handler: Callable[[web.Request], Any]) -> web.StreamResponse:
@@ -95,7 +102,7 @@ class AuthMiddleware:
             if not NAME.fullmatch(name) or name == ANYONE.name:
                 raise ClientError(ErrorType.UNAUTHORIZED, f"the certificate's CN {name[:80]!r} is not a valid name")
             return self.api_keys.of_certificate(name)
-        if self._allows_anonymous:
+        if self.access.anonymous or self.api_keys.allows_anonymous or not self.access.closed:
             return None
         message = "invalid API key" if sent_keys else "an API key is required; send Authorization: Bearer KEY"
         raise ClientError(ErrorType.UNAUTHORIZED, message)

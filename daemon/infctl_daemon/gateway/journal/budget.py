@@ -11,6 +11,7 @@ import math
 import os
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
@@ -42,24 +43,31 @@ class BudgetExceeded(StoreError):
 
 @dataclass(frozen=True, slots=True)
 class BudgetSettings:
-    """Without `has_keys`, all clients are one principal, whose default share is the whole budget."""
-
     max_bytes: int | None = None
     max_bytes_per_key: int | None = None
-    has_keys: bool = False
 
 
 class StorageBudget:
-    """Counts are published under `prefix`. Only etcd has a `compactor`, and a capacity of at most `quota`."""
+    """Counts are published under `prefix`. Only etcd has a `compactor`, and a capacity of at most `quota`.
+
+    Unless `has_keys()`, all clients are one principal, whose default share is the whole budget.
+    """
 
     def __init__(
-        self, store: RequestStore, prefix: str, settings: BudgetSettings, quota: int, compactor: Compactor | None = None
+        self,
+        store: RequestStore,
+        prefix: str,
+        settings: BudgetSettings,
+        quota: int,
+        compactor: Compactor | None = None,
+        has_keys: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
         self._prefix = prefix
         self._settings = settings
         self._quota = quota
         self._compactor = compactor
+        self._has_keys = has_keys
         self._process_id = os.urandom(8).hex()
         self._local: defaultdict[str, Counter[int]] = defaultdict(Counter)  # bytes by principal and expiry
         self._remote: list[StorageUsage] = []
@@ -75,7 +83,7 @@ class StorageBudget:
     def _set_capacity(self, capacity: int) -> None:
         settings = self._settings
         self.total = min(settings.max_bytes or capacity, int(MAX_TOTAL * capacity))
-        self.share = settings.max_bytes_per_key or int(self.total * (DEFAULT_SHARE if settings.has_keys else 1))
+        self.share = settings.max_bytes_per_key or int(self.total * (DEFAULT_SHARE if self._has_keys() else 1))
 
     def has_room(self, principal: str, size: int = 0, *, started: bool = False) -> bool:
         """Return whether `size` more bytes fit; with `started`, for work that was admitted earlier."""

@@ -13,9 +13,9 @@ import msgspec
 import structlog
 from aiohttp import web
 
-from infctl.config.security.access import Access
 from infctl.domain.request.events import ErrorType
 from infctl.store.records.cluster import EndpointRecord
+from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.auth.principal import ANYONE, principal_of
 from infctl_daemon.gateway.auth.rate_limit import rate_limiter_of
 from infctl_daemon.gateway.errors import ClientError, engine_message, invalid, json_response
@@ -37,10 +37,12 @@ ParseBody = Callable[[web.Request, Callable[[bytes], Any]], Awaitable[Any]]
 
 
 class OperatorRoutes:
-    def __init__(self, table: RoutingTable, http: aiohttp.ClientSession, access: Access, aborter: Aborter) -> None:
+    def __init__(
+        self, table: RoutingTable, http: aiohttp.ClientSession, auth: AuthMiddleware, aborter: Aborter
+    ) -> None:
         self._table = table
         self._http = http
-        self._access = access
+        self._auth = auth
         self._aborter = aborter
         self._metrics = EngineMetrics(self._list_sources)
 
@@ -57,7 +59,7 @@ class OperatorRoutes:
                 router.add_route(method, path, partial(self.record_experts, path))
 
     async def metrics(self, request: web.Request) -> web.Response:
-        if self._access.closed and not self._access.public_metrics:
+        if self._auth.access.closed and not self._auth.access.public_metrics:
             self._check_operator(request, "publicMetrics")
         return await self._metrics.respond(request)
 
@@ -118,7 +120,7 @@ class OperatorRoutes:
         return await _send_to_all(request, self._select(request), send)
 
     def _check_operator(self, request: web.Request, setting: str = "openOperatorRoutes") -> None:
-        if not principal_of(request).operator and not self._access.open_operator_routes:
+        if not principal_of(request).operator and not self._auth.opens_operator_routes():
             message = f"this request is for operators; send an operator's key, or set the gateway's {setting}"
             raise ClientError(ErrorType.INVALID_REQUEST, message, code="operator_only", status=403)
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from infctl.config.security.api_keys import load_keys, read_keys
-from infctl.config.security.api_keys_edit import PREFIX, add_entry, new_key
+from infctl.config.security.api_keys_edit import PREFIX, add_entry, new_key, parse_changes, parse_secret
+from infctl.config.validation.yaml_source import read_file
 from infctl.domain.errors import ConfigError, InfctlError
 
 DIGEST = "ab" * 32
@@ -82,7 +83,7 @@ def test_adding_key_keeps_group_and_mode(tmp_path: Path) -> None:
 
 
 def test_the_example_is_right() -> None:
-    keys = load_keys(Path(__file__).parents[4] / "configs" / "keys.example.yaml")
+    keys = load_keys(Path(__file__).parents[4] / "configs" / "keys.example.yaml").keys
     assert [key.name for key in keys] == ["search", "oncall", "batch.example"]
 
 
@@ -93,7 +94,7 @@ def test_a_file_that_everybody_can_write_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="world-writable"):
         load_keys(file)
     file.chmod(0o640)
-    assert len(load_keys(file)) == 3
+    assert len(load_keys(file).keys) == 3
 
 
 def test_new_key_is_appended_as_digest(tmp_path: Path) -> None:
@@ -102,7 +103,7 @@ def test_new_key_is_appended_as_digest(tmp_path: Path) -> None:
     second = new_key("bob", operator=True, expires="2027-01-31T12:00:00Z")
     add_entry(file, first.entry)
     add_entry(file, second.entry)
-    assert [key.digest for key in load_keys(file)] == [
+    assert [key.digest for key in load_keys(file).api_keys()] == [
         hashlib.sha256(generated.key.encode()).digest() for generated in (first, second)
     ]
     assert first.key.startswith(PREFIX) and first.key not in file.read_text()
@@ -111,7 +112,7 @@ def test_new_key_is_appended_as_digest(tmp_path: Path) -> None:
     file.chmod(0o640)
     add_entry(file, first.entry)
     assert file.read_text().startswith(FILE), "with its comments"
-    assert [key.name for key in load_keys(file)] == ["amy", "amy", "gw-02", "bob"]
+    assert [key.name for key in load_keys(file).api_keys()] == ["amy", "amy", "gw-02", "bob"]
     assert file.stat().st_mode & 0o777 == 0o640
 
 
@@ -124,3 +125,40 @@ def test_unsupported_layout_is_left_unchanged(tmp_path: Path, text: str) -> None
     with pytest.raises(InfctlError):
         add_entry(file, new_key("bob").entry)
     assert file.read_text() == text
+
+
+@pytest.mark.parametrize("secret", ["sk-proj-a_B", "123456", "c2VjcmV0a2V5==", "monkey==", "a:b#c", "pass phrase"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_an_imported_key_is_hashed_as_clients_send_it(tmp_path: Path, secret: str, encoding: str) -> None:
+    (tmp_path / "key").write_bytes(f"{secret}\r\n".encode(encoding))
+    imported = new_key("amy", secret=parse_secret(read_file(tmp_path / "key"), "key"))
+    assert imported.fields["sha256"] == hashlib.sha256(secret.encode()).hexdigest()
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["\n", "hush\nhush", "hush\u200b", "hush" * 3000, "export API_KEY=hush", "api-key: hush", "Bearer hush", '"hush"'],
+    ids=lambda text: ascii(text[:20]),
+)
+def test_a_file_with_more_or_less_than_a_key_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        parse_secret(text, "key")
+    assert "hush" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("settings", "removals", "message"),
+    [
+        ([], [], "nothing to change"),
+        (["concurent=2"], [], "did you mean concurrent"),
+        (["concurrent="], [], "not FIELD=VALUE"),
+        (["concurrent=-1"], [], "--set: concurrent"),
+        (["models=a"], [], r"write \[a, b\]"),
+        ([f"sha256={DIGEST}"], [], "unknown field"),
+        ([], ["name"], "unknown field"),
+        (["weight=2"], ["weight"], "both set and unset"),
+    ],
+)
+def test_an_invalid_change_is_refused(settings: list[str], removals: list[str], message: str) -> None:
+    with pytest.raises(InfctlError, match=message):
+        parse_changes(settings, removals)
