@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any
 
 import structlog
@@ -17,6 +18,7 @@ from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.components import Components
 from infctl_daemon.gateway.context import replaced_name
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports
+from infctl_daemon.gateway.history.events import remember_events
 from infctl_daemon.gateway.journal.leases import RotatingLease
 from infctl_daemon.gateway.listening import log_listening
 from infctl_daemon.gateway.routing.snapshot import SnapshotWriter
@@ -179,9 +181,11 @@ class Gateway(Components):
             self._engine_tls, self.kv_feeds, self.response_store, self.response_store.lease,
             *{self.budget, self._etcd_budget},
             self.renewal, self.detector.pairs, self._stragglers, self._valkey, self.migrator,
-            self._turns, self._conversation_moves, self._checkpoints, self._queue_watch,
+            self._turns, self._conversation_moves, self._checkpoints, self._queue_watch, self._usage,
         )  # fmt: skip
-        once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
+        once_per_gateway = [self._drain.run, SnapshotWriter(self.table, self._snapshot).run]
+        if history := self._usage.history:
+            once_per_gateway.append(partial(remember_events, self.store, self.context.keys, history))
         return [
             *(component.run() for component in components if component is not None),
             self._run_once_open(lambda: self.status.publish(self._peer_state)),
@@ -208,9 +212,7 @@ class Gateway(Components):
         for component in (self._admin_port, self._peer_port, self._client_port, self._exporter, *self._sessions):
             if component is not None:
                 await component.close()
-        self._usage.count_stored()
-        if self._access_log is not None:
-            await self._access_log.close()
+        await self._usage.close()
         if self._valkey:
             await self._valkey.close()
         self.context.recorder.close()

@@ -18,6 +18,7 @@ from infctl.domain.routing.queues.admission import AdmissionLimits
 from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
 from infctl_daemon.gateway.cli_access import add_access_options, find_access
 from infctl_daemon.gateway.cli_tracing import TraceSettings, add_trace_options, find_traces
+from infctl_daemon.gateway.history.database import HistorySettings
 from infctl_daemon.gateway.journal.budget import BudgetSettings
 from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.images import ImageLimits
@@ -71,7 +72,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         help="take over the ports of the running gateway with this name, which finishes its streams",
     )
     parser.add_argument("--peer", help="HOST:PORT for other gateways (default 127.0.0.1, any port)")
-    parser.add_argument("--state-dir", type=Path, help="directory for the routing snapshot and cached tokenizers")
+    parser.add_argument(
+        "--state-dir", type=Path, help="directory for the request history, routing snapshot and tokenizers"
+    )
     parser.add_argument(
         "--snapshot-max-age",
         type=float,
@@ -138,6 +141,7 @@ class GatewaySettings:
     snapshot_max_age: float
     traces: TraceSettings | None
     access_log: Path | None
+    history: HistorySettings | None
     workers: int
     # set by the supervisor for each of several workers: its number from 1, and the file of `auth.shared_usage`
     worker: int = 0
@@ -166,10 +170,15 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
     listen = address(arguments.listen or config.listen, "--listen")
     admin = address(arguments.admin or config.admin, "--admin")
     access_log = arguments.access_log or config.access_log
+    cluster = arguments.cluster or config.cluster
+    state_dir = Path(arguments.state_dir or config.state_dir).absolute()
+    # not named after the gateway, whose default name changes with its port
+    history_path = state_dir / f"history-{cluster}.sqlite"
+    history = HistorySettings(history_path, config.history.retention_days, config.history.max_bytes)
     return GatewaySettings(
         etcd=find_etcd(arguments, config),
         request_store=config.request_store.load(),
-        cluster=arguments.cluster or config.cluster,
+        cluster=cluster,
         name=arguments.name or config.name or f"{socket.gethostname()}-{listen[1]}",
         listen=listen,
         admin=admin,
@@ -197,10 +206,11 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         accept_any_model=arguments.accept_any_model or config.accept_any_model,
         lone_model_takes_any_name=arguments.lone_model_takes_any_name,
         cors_origins=cors_origins(arguments, config),
-        state_dir=Path(arguments.state_dir or config.state_dir).absolute(),
+        state_dir=state_dir,
         snapshot_max_age=max_age(arguments, config),
         traces=find_traces(arguments, config),
         access_log=Path(access_log).expanduser().absolute() if access_log else None,
+        history=history if history.retention_days else None,
         workers=count_workers(arguments, config),
     )
 

@@ -18,6 +18,7 @@ from infctl.store.records.cluster import EndpointRecord, EventRecord, FaultNotic
 from infctl.store.records.poison import LoadLimitRecord, PoisonRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.admin.drain import GatewayDrain
+from infctl_daemon.gateway.admin.history_routes import HistoryRoutes
 from infctl_daemon.gateway.admin.intents import StreamIntentRunner
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
 from infctl_daemon.gateway.admin.private_ids import keep_ids_private
@@ -33,6 +34,7 @@ from infctl_daemon.gateway.handover import Address
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.health.pair_canary import PairCanary
 from infctl_daemon.gateway.health.stragglers import StragglerMonitor
+from infctl_daemon.gateway.history.writer import HistoryWriter
 from infctl_daemon.gateway.journal.blocks import BlockStore
 from infctl_daemon.gateway.journal.budget import BudgetSettings, StorageBudget
 from infctl_daemon.gateway.journal.compaction import Compactor
@@ -448,10 +450,10 @@ class Components:
         peers.on_response_deleted = responses.forget
         peers.find_in_memory = responses.find_in_memory
         registry.observers.insert(registry.observers.index(requests), responses)
-        self._access_log = AccessLog(settings.access_log) if settings.access_log else None
         usage = self._usage = UsageMeter(
             context=context, table=table, registry=registry, requests=requests, journal=self.journal,
-            access_log=self._access_log,
+            access_log=AccessLog(settings.access_log) if settings.access_log else None,
+            history=HistoryWriter(settings.history, settings.name) if settings.history else None,
         )  # fmt: skip
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth
@@ -516,6 +518,7 @@ class Components:
         )
         admin = AdminRoutes(self.status, self.collector, streams, readers, limiter)
         admin_app = admin.app()
+        HistoryRoutes(settings.history).add_to(admin_app.router)
         if not access.knows_operators and not settings.worker:
             admin_app.middlewares.append(keep_ids_private)
         self._admin_port = Listener(admin_app, limiter, tls, bounds.idle)

@@ -48,11 +48,13 @@ class GatewayContext:
     def __init__(self, name: str, keys: Keys, limits: Limits, recorder: Recorder, worker_of: str = "") -> None:
         self.name = name
         self.worker_of = worker_of  # the name of the gateway, if this process is one of several workers
+        self.gateway = worker_of or name  # stays when a successor takes `name`
         self.keys = keys
         self.limits = limits
         self.recorder = recorder
         self.url = self.peer = self.admin = ""  # where clients, gateways and operators reach us, once we listen
         self.valkey_url = ""  # of the request store, unless that is etcd
+        self.gateway_names: dict[str, str] = {}  # of those that run, by the names of their processes
         self.gateways_on_etcd: set[str] = set()  # the names of those whose request store is etcd
         self.sibling_peers: dict[str, str] = {}  # the peer addresses of this gateway's other workers, by name
         self.other_peers: dict[str, str] = {}  # those of all other gateway processes that we can reach

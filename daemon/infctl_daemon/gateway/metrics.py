@@ -176,6 +176,7 @@ KEY_REQUESTS = _counter(
 KEY_PROMPT_TOKENS = _counter("key_prompt_tokens", "Prompt tokens, cached or not.", unit="tokens", key=(), model=())
 KEY_CACHED_TOKENS = _counter("key_cached_tokens", "Prompt tokens that were cached.", unit="tokens", key=(), model=())
 KEY_OUTPUT_TOKENS = _counter("key_output_tokens", "Output tokens of all choices.", unit="tokens", key=(), model=())
+HISTORY_DROPPED = _counter("history_dropped_rows", "Requests that could not be written to the history.")
 ACCESS_LOG_DROPPED = _counter("access_log_dropped_lines", "Lines that could not be written to the access log.")
 
 # per group; last, so that they are dropped first if there are too many series

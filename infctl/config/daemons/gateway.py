@@ -87,6 +87,13 @@ class ToolsPart(Part):
     max_result_bytes: int = Field(default=64 << 10, ge=1024, le=1 << 20)
 
 
+class HistoryPart(Part):
+    """The history of requests and events, in `state_dir`. A `retention_days` of 0 turns it off."""
+
+    retention_days: float = Field(default=30.0, ge=0, le=400)  # the sums are kept for 400
+    max_bytes: int = Field(default=4 << 30, ge=1 << 20)  # ten million requests and a year of sums
+
+
 class TracesPart(Part):
     """`endpoint` is the base URL of an OTLP/HTTP collector; without it tracing is off.
 
@@ -153,6 +160,7 @@ class GatewayConfig(Part):
     accept_any_model: bool = False
     cors_origins: list[Annotated[str, AfterValidator(origin)]] = Field(default_factory=list)
     access_log: str = ""
+    history: HistoryPart = Field(default_factory=HistoryPart)
     log_level: LogLevel = "info"
     traces: TracesPart = Field(default_factory=TracesPart)
     limits_: LimitsPart = Field(default_factory=LimitsPart, alias="limits")

@@ -57,9 +57,10 @@ def _check_gateway(gateway: GatewayRecord, groups: dict[str, str]) -> Iterator[C
     if gateway.start_problem and not gateway.replaced_by:
         hint = "run sudo infctl-gateway check-config on its host, and fix that before a restart or reboot"
         yield Check("gateways", "bad", f"could not start again: {gateway.start_problem}", hint)
-    if trouble := gateway.stats.get("own_trouble"):
-        cause, _, hint = str(trouble).partition("; ")
-        yield Check("gateways", "warn", cause, hint)
+    for name in ("own_trouble", "history_trouble", "access_log_trouble"):
+        if trouble := gateway.stats.get(name):
+            cause, _, hint = str(trouble).partition("; ")
+            yield Check("gateways", "warn", cause, hint)
     for model in gateway.refused_per_s:
         hint = "add replicas, or raise maxRunning if the engines have room (docs/concepts/admission.md)"
         yield Check("gateways", "warn", f"sheds requests for {model}, because no group has room", hint)

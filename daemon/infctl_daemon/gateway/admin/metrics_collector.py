@@ -84,6 +84,7 @@ class GatewayMetricsCollector:
             of.JOURNAL_LAG: journal.lag,
             of.JOURNAL_WRITTEN: journal.written,
             of.JOURNAL_DROPPED: journal.dropped,
+            of.HISTORY_DROPPED: status.usage.history.dropped_rows if status.usage.history else 0,
             of.ACCESS_LOG_DROPPED: status.usage.access_log.dropped_lines if status.usage.access_log else 0,
         }
 

@@ -92,6 +92,8 @@ class GatewayStatus:
             "recovery": self.recovery_stats(),
             "quarantined": self.table.quarantined(),
             "own_trouble": self.context.trouble,
+            "history_trouble": self.usage.history.problem if self.usage.history else "",
+            "access_log_trouble": self.usage.access_log.problem if self.usage.access_log else "",
         }
 
     async def publish(self, peers: PeerState) -> None:

@@ -28,6 +28,7 @@ from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.options import JournalMode, RequestOptions
 from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.timeline import Stage, Timeline
 from infctl_daemon.gateway.resume.stored_request import StoredChoice
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
@@ -141,6 +142,7 @@ class Restorer:
         caller = RequestContext(principal, options, trace=read_traceparent(prompt_record.trace))
         stream = self.dispatcher.new_stream(state, job, served, (contract, record.contract_reason), caller)
         stream.started_ms = started_ms
+        stream.timeline = Timeline(self.context.now() - max(0.0, now_ms() - started_ms) / 1000.0, Stage.RECOVERY)
         job.cached = record.cached_tokens
         if job.request.images:
             job.image_tokens = record.prompt_tokens - len(job.prompt_ids)  # as its first worker counted them
@@ -166,6 +168,7 @@ class Restorer:
         running = []
         for stream, record in zip(restored.client_request.streams, restored.records, strict=True):
             if stream.state.phase in TERMINAL:
+                stream.timeline.enter(Stage.DELIVERY, self.context.now())
                 stream.ended.set()
                 continue
             running.append((stream, record))

@@ -29,6 +29,7 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.logprobs import PROMPT_LOGPROBS_FIELD
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant
+from infctl_daemon.gateway.request.timeline import Stage
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -41,7 +42,7 @@ from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.queues.admission import Admission
 from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.queues.replay_queue import ReplayQueue
-from infctl_daemon.gateway.scheduler.queues.slot_queue import is_replay
+from infctl_daemon.gateway.scheduler.queues.slot_queue import Line, is_replay
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement, Queued
@@ -136,6 +137,11 @@ class Dispatcher(StreamObserver):
     ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Blamed | FinishHere | Queued:
         """Find a worker and send it what is left of the request."""
         outcome = self.suspects.admit(stream) or self._dispatch(stream, effect)
+        if is_replay(stream):  # for its client, the recovery began with the last token
+            was_decoding = stream.timeline.stage is Stage.DECODE
+            stream.timeline.enter(Stage.RECOVERY, stream.last_token_at if was_decoding else self.context.now())
+        else:
+            stream.timeline.enter(self._find_stage(stream, outcome), self.context.now())
         if isinstance(outcome, Queued):
             self.replays.remove_waiting(stream)
         else:
@@ -145,6 +151,14 @@ class Dispatcher(StreamObserver):
         if isinstance(outcome, ev.NoWorker):
             return self.launches.judge(stream, outcome, is_barred=bool(self.isolation.find_barred_launches(stream)))
         return outcome
+
+    def _find_stage(self, stream: Stream, outcome: object) -> Stage:
+        if not isinstance(outcome, Attempt | Queued):
+            return Stage.LAUNCH
+        line = self.admission.slot_queue.line_of(stream) if isinstance(outcome, Queued) else None
+        if line is None:
+            return Stage.PREFILL  # at once, or in slices
+        return Stage.TURN if line in (Line.TURN, Line.DUE) else Stage.SLOT
 
     def _dispatch(
         self, stream: Stream, effect: ev.Dispatch

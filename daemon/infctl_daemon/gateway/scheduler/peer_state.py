@@ -56,6 +56,7 @@ class PeerState:
         self._context.sibling_peers.clear()
         self._context.other_peers.clear()
         self._context.gateways_on_etcd.clear()
+        self._context.gateway_names.clear()
 
     def _apply(self, changes: Changes) -> None:
         for change in changes:
@@ -66,6 +67,7 @@ class PeerState:
         name = key.removeprefix(self._context.keys.gateways)
         self._context.sibling_peers.pop(name, None)
         self._context.gateways_on_etcd.discard(name)
+        self._context.gateway_names.pop(name, None)
         address = self._context.other_peers.pop(name, None)
         if value is None:
             self._reports.pop(name, None)
@@ -79,6 +81,8 @@ class PeerState:
             except BadRecord as error:
                 log.warning("store.bad_record", key=key, why=error.message)
                 return
+            if not record.replaced_by:
+                self._context.gateway_names[name] = record.worker_of or name
             if record.worker_of and record.worker_of == self._context.worker_of and name != self._context.name:
                 self._context.sibling_peers[name] = record.peer
             elif name != self._context.name and within_reach(record.peer, record.loopback, self._context.loopback):

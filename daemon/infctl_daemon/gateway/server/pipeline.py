@@ -32,6 +32,7 @@ from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
 from infctl_daemon.gateway.request.relay_job import check_route
 from infctl_daemon.gateway.request.size_limits import OutputLimits
+from infctl_daemon.gateway.request.timeline import Stage, Timeline, waiting
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
@@ -146,7 +147,8 @@ class Pipeline:
             if replaced := request.headers.get(REPLACES):
                 await restart(replaced)
             caller = caller.with_quota(prepared.jobs)
-            with abortable(request):
+            with abortable(request), waiting(request, Stage.ADMISSION, self.context) as timeline:
+                timeline.requests_ahead = self.admission.count_requests(prepared.batch.model)
                 prepared = await variants.admit(prepared)
             mode, blocker = self._check_journal(prepared)
         except BaseException:
@@ -158,7 +160,7 @@ class Pipeline:
         del request[REQUEST_ID]
         opening = opening_of(request)
         created = opening.created if opening else int(time.time())
-        streams = self._start_streams(request_id, created, prepared, caller, mode)
+        streams = self._start_streams(request_id, created, prepared, caller, mode, timeline)
         try:
             client_request = ClientRequest(
                 request_id,
@@ -226,7 +228,13 @@ class Pipeline:
         return (JournalMode.OFF if blocker else prepared.journal), blocker
 
     def _start_streams(
-        self, request_id: str, created: int, prepared: PreparedRequest, caller: RequestContext, mode: JournalMode
+        self,
+        request_id: str,
+        created: int,
+        prepared: PreparedRequest,
+        caller: RequestContext,
+        mode: JournalMode,
+        timeline: Timeline,
     ) -> list[Stream]:
         """Create a stream for each job and dispatch it."""
         names = choice_ids(request_id, len(prepared.jobs))
@@ -249,6 +257,7 @@ class Pipeline:
             if choice := index % prepared.batch.per_prompt:
                 stream.first_choice = streams[index - choice]
             stream.started_ms = streams[0].started_ms  # which keeps them together in a queue
+            stream.timeline.continue_from(timeline)
             stream.shows_meta = APIS[prepared.api].native
             stream.journal = mode
             if sync:

@@ -16,6 +16,7 @@ from infctl.domain.request.machine import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from infctl_daemon.gateway.context import NO_PROGRESS, GatewayContext
 from infctl_daemon.gateway.errors import ClientError, WorkersLost
 from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, context_of
+from infctl_daemon.gateway.request.timeline import Stage, waiting
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover, Variants
 from infctl_daemon.gateway.scheduler.queues.launch_watch import LaunchWatch
@@ -112,7 +113,7 @@ class RetryLoop:
                 return repeated
         self.demand.publish(model)
         try:
-            with abortable(request):
+            with abortable(request), waiting(request, Stage.LAUNCH, self.context):
                 await self._wait(request, model, search)
         except BaseException:
             self.demand.gave_up(model)

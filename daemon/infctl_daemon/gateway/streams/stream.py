@@ -26,6 +26,7 @@ from infctl_daemon.gateway.errors import INTERNAL_ERROR
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.request.timeline import Stage, Timeline
 from infctl_daemon.gateway.streams.fence import Fence
 from infctl_daemon.gateway.streams.history import AttemptHistory, AttemptRecord
 from infctl_daemon.gateway.streams.output_buffer import OutputBuffer
@@ -103,6 +104,7 @@ class Stream:
         "started_ms",
         "subscribers",
         "target_group",
+        "timeline",
         "timeout_seconds",
         "tokens",
     )  # fmt: skip
@@ -153,6 +155,7 @@ class Stream:
         self.chain: tuple[tuple[int, int], ...] = ()  # (term, tokens reached) of earlier owners
         self.regenerated_from: int | None = None
         self.history = AttemptHistory()
+        self.timeline = Timeline(context.now())
         self.last_token_at = 0.0
         self.started_ms = time.time() * 1000.0
         self.note = ""
@@ -329,6 +332,7 @@ class Stream:
         self._events.state_changed(self)
         if phase is machine.Phase.DECODING:
             self.history.first_token(self.context.now(), self.last_token_at)
+            self.timeline.begin_decoding(self.context.now(), is_first_token=not self.chain)
             self._events.first_token(self)
 
     def _deliver(self, effect: ev.Deliver, ids: list[int]) -> None:
@@ -571,6 +575,7 @@ class Stream:
             timer.cancel()
         self._timers.clear()
         self.pause()
+        self.timeline.enter(Stage.DELIVERY, self.context.now())
         self.ended.set()
         self._events.closed(self)
         self.fence.lost = _ignore_term  # breaks a reference cycle

@@ -23,7 +23,7 @@ class AccessLog:
         self._lines: deque[bytes] = deque()
         self._overflowed = 0  # counted by the event loop
         self._unwritten = 0  # counted by the thread
-        self._is_failing = False
+        self.problem = ""  # what `doctor` reports, as "cause; hint"
         self._is_mid_line = False
         self._closing = threading.Event()
         # not an executor's thread, which on a hung disk would keep the process from exiting
@@ -65,9 +65,9 @@ class AccessLog:
                     data = data[written:]
         except OSError as error:
             self._unwritten += data.count(b"\n")
-            if not self._is_failing:
-                hint = "lines are dropped until the gateway can write there; check the directory and the free space"
+            hint = "check the folder and its free space; under systemd, use one in /var/log/infctl-gateway"
+            if not self.problem:
                 log.warning("access_log.failed", path=str(self._path), why=error.strerror, hint=hint)
-            self._is_failing = True
+            self.problem = f"cannot write its access log {self._path} ({error.strerror}); {hint}"
         else:
-            self._is_failing = False
+            self.problem = ""

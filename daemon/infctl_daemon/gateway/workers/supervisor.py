@@ -18,6 +18,7 @@ from infctl.adapters.listening import BACKLOG, bind
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.model import Limits
 from infctl.domain.routing.queues.admission import AdmissionLimits
+from infctl_daemon.gateway.admin.history_routes import HistoryRoutes
 from infctl_daemon.gateway.admin.private_ids import keep_ids_private
 from infctl_daemon.gateway.auth.shared_usage import UsageFile
 from infctl_daemon.gateway.cli import GatewaySettings
@@ -78,6 +79,7 @@ class Supervisor:
         limiter = ConnectionLimiter(ADMIN_CONNECTIONS, access.bounds.head, tls, owner_only=access.owner_only)
         self._admin = MergedAdmin(settings.name, self._workers, readers, limiter)
         admin_app = self._admin.app()
+        HistoryRoutes(settings.history).add_to(admin_app.router)
         if not access.knows_operators:
             admin_app.middlewares.append(keep_ids_private)
         self._admin_port = Listener(admin_app, limiter, tls, access.bounds.idle)

@@ -196,6 +196,16 @@ class Admission:
             counts[key.model] += queue.queued
         return {model: count for model, count in counts.items() if count}
 
+    def count_requests(self, model: str) -> int:
+        """Count the streams of all gateways that run on the model's groups, or wait for them."""
+        cluster = self._table.cluster_load
+        serving = self._table.candidates().serving(model)
+        endpoints = () if isinstance(serving, NoRoute) else serving
+        running = sum(
+            cluster.load.get(endpoint.launch, 0) for endpoint in endpoints if endpoint.role is not Role.PREFILL
+        )
+        return running + self.queued_by_model().get(model, 0) + cluster.peer_load.queued.get(model, 0)
+
     def count_refusal(self, model: str) -> None:
         """Count a request that more groups would have served."""
         self._refusals.add(model, self._now())

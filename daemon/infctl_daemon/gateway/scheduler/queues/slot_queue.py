@@ -96,6 +96,10 @@ class SlotQueue:
     def has(self, stream: Stream) -> bool:
         return stream in self._entries and self._entries[stream].waiter is not None
 
+    def line_of(self, stream: Stream) -> Line | None:
+        waiter = self._entries[stream].waiter if stream in self._entries else None
+        return None if waiter is None else self._waiting[waiter][1].line
+
     def ahead(self, key: QueueKey, tenant: Tenant) -> int:
         """Count the streams that wait for the same groups, and would start before a new one of the tenant."""
         if (queue := self._queues.get(key.model)) is None:

@@ -1,0 +1,1 @@
+"""Remembers requests and the cluster's events in SQLite (ADR 47). Only threads touch the file."""
