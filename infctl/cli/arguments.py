@@ -1,6 +1,7 @@
 """Parses positional arguments: kinds, names and KIND/NAME addresses."""
 
 from infctl.domain.errors import UsageError
+from infctl.domain.ids import stream_of_client_id
 from infctl.view.kinds import WORDS, Kind, nearest
 
 
@@ -43,11 +44,11 @@ def parse_subject(word: str) -> str:
 
 
 def parse_stream_id(word: str) -> str:
-    """Return the ID from `stream/ID` or a bare ID. Raises UsageError."""
+    """Return the ID from `stream/ID` or a bare ID, which may be as a client saw it. Raises UsageError."""
     kind, slash, name = word.rpartition("/")
     if slash and kind not in ("stream", "streams", "s"):
         raise UsageError(f"{word!r} is not a stream", hint="use stream/ID or the bare ID")
-    return name
+    return stream_of_client_id(name)
 
 
 def parse_kind(word: str) -> Kind:

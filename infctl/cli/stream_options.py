@@ -7,7 +7,8 @@ import typer
 
 from infctl.domain.errors import UsageError
 lazy from infctl.cli.progress import parse_duration
-lazy from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
+lazy from infctl.view.history.merge import RequestFilter
+lazy from infctl.view.streams.filter import StreamFilter, contracts_of, outcomes_of, states_of
 
 Addresses = Annotated[list[str] | None, typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False)]
 MaxConcurrent = Annotated[
@@ -24,8 +25,11 @@ class StreamFlags:
     group: Annotated[str, typer.Option("--group", metavar="GROUP,...", help="Only streams on these groups.")] = ""
     node: Annotated[str, typer.Option("--node", metavar="NODE", help="Only streams on groups of this node.")] = ""
     state: Annotated[
-        str, typer.Option("--state", metavar="STATE,...", help="running, ended, all, or a state such as decoding.")
-    ] = "running"
+        str,
+        typer.Option(
+            "--state", metavar="STATE,...", help="running (default), ended, all, or a state such as decoding."
+        ),
+    ] = ""
     contract: Annotated[
         str,
         typer.Option("--contract", metavar="exact|continuable|none", help="Only streams with this recovery contract."),
@@ -41,11 +45,24 @@ class StreamFlags:
         return StreamFilter(
             groups=_parse_names(self.group, "--group"),
             nodes=_parse_names(self.node, "--node"),
-            states=states_of(_parse_names(self.state, "--state")),
+            states=states_of(_parse_names(self.state or "running", "--state")),
             contracts=contracts_of(_parse_names(self.contract, "--contract")),
             clients=_parse_names(self.client, "--client"),
             older=parse_duration(self.older, "--older") if self.older else 0.0,
             younger=parse_duration(self.younger, "--younger") if self.younger else 0.0,
+        )
+
+    def to_request_filter(self, since_ms: int, until_ms: int) -> RequestFilter:
+        """Select from the history instead. Raises UsageError."""
+        for flag in ("node", "contract", "older", "younger"):
+            if getattr(self, flag):
+                raise UsageError(f"--{flag} does not apply to past requests", hint="use --group, --client or --state")
+        return RequestFilter(
+            since_ms,
+            until_ms,
+            keys=_parse_names(self.client, "--client"),
+            groups=_parse_names(self.group, "--group"),
+            outcomes=outcomes_of(_parse_names(self.state, "--state")),
         )
 
 

@@ -11,6 +11,7 @@ from infctl.domain.errors import UsageError
 
 NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
 _STREAM = re.compile(r"r[a-z2-7]{26}([0-9a-f]{2}){0,2}")
+_CLIENT_ID = re.compile(rf"(?:[a-z]+[-_])?({_STREAM.pattern})(?:_[0-9]+|-[0-9a-f]{{12}})?")  # also an engine's rid
 _REQUEST_LENGTH = 27
 _ADDRESSED = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 # digits first, as in ASCII, so that the text sorts like the number
@@ -50,6 +51,12 @@ def made_at(stream: str) -> int:
 
 def is_stream_id(text: str) -> bool:
     return _STREAM.fullmatch(text) is not None
+
+
+def stream_of_client_id(text: str) -> str:
+    """Return the stream or request in an id that an API gave out, such as `chatcmpl-…`; other text as it is."""
+    match = _CLIENT_ID.fullmatch(text)
+    return match[1] if match else text
 
 
 def choice_ids(request: str, count: int) -> list[str]:

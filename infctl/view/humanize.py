@@ -30,6 +30,15 @@ def duration(seconds: float) -> str:
     return f"{whole // 86400}d{whole % 86400 // 3600}h"
 
 
+def latency(seconds: float | None) -> str:
+    """Format with about two digits: `85ms`, `2.4s`, `24s`, `3m12s`, or `-` for None."""
+    if seconds is None:
+        return "-"
+    if seconds < 1:
+        return f"{seconds * 1000:.0f}ms"
+    return f"{seconds:.1f}s" if seconds < 10 else duration(round(seconds))
+
+
 def age(text: str | None, now: datetime) -> str:
     """Format the age of a timestamp, or `-` if it is unknown."""
     seconds = seconds_since(text, now) if text else None

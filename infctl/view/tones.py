@@ -15,6 +15,7 @@ class Tone(StrEnum):
 _GOOD = frozenset({"Ready", "READY", "COMPLETED", "DECODING", "Serving", "ok"})
 _WARN = frozenset(
     {"Cordoned", "Draining", "Drained", "Suspect", "Backoff", "MIGRATING", "CANCELLING", "CANCELLED", "Degraded"}
+    | {"REFUSED"}
 )
 _BAD = frozenset({"NotReady", "NotResponding", "FAILED", "Failed", "Unfit", "Unpublished", "lost", "held", "bad"})
 _TONES = {

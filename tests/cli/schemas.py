@@ -20,6 +20,8 @@ from infctl.view.drill.listing import DrillKindView
 from infctl.view.drill.report import DrillReportView
 from infctl.view.explain.explanation import ExplanationView
 from infctl.view.gpu.xid import KernelLineView, XidView
+from infctl.view.history.requests import RequestView
+from infctl.view.history.usage import UsageView
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as models
 from infctl.view.models.base import View
@@ -90,6 +92,8 @@ def schemas() -> dict[str, dict[str, Any]]:
         "drills.json": _define_list("DrillList", DrillKindView),
         "drill-reports.json": _define_list("DrillReportList", DrillReportView),
         "stream-outcomes.json": _define_list("StreamOutcomeList", StreamOutcomeView),
+        "requests.json": _define_list("RequestList", RequestView),
+        "usage.json": _define_list("UsageList", UsageView),
         "stream-reports.json": _define_list("StreamReportList", StreamReportView),
         "kv-stores.json": _define_list("KvStoreList", KvStoreReportView),
         "tool-executions.json": _define_list("ToolExecutionList", ToolExecutionView),

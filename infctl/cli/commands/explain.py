@@ -20,17 +20,18 @@ from infctl.view.kinds import Kind
 from infctl.view.models.base import as_document
 from infctl.view.models.resources import as_list
 
-HELP = """Explain why an endpoint gets no requests, why a node starts no launches, why a stream did or did not migrate,
-or what a fault caused.
+HELP = """Explain why an endpoint gets no requests, why a node starts no launches, where a request's time went and why
+it migrated, or what a fault caused.
 
 Each reason is a fact recorded by a daemon, a gateway or an operator, shown with its start time and what clears it. A
-group is explained through its endpoint.
+group is explained through its endpoint. A request is found by any id that its client saw, for 30 days by default.
 
 \b
 Examples:
   infctl explain endpoint/llama-a
   infctl explain node/gpu-07
   infctl explain stream/r2al5f53qngelmatlhozgahjxy4
+  infctl explain stream/chatcmpl-r2al5f53qngelmatlhozgahjxy4
   infctl explain fault/f2al5f53q
   infctl explain endpoint/llama-a -o json | jq '.items[].status.signals[].name'
 """
@@ -61,11 +62,13 @@ def explain(
 async def _explain(
     objects: list[tuple[Kind, str]], faults: list[str], output: str, cluster_flags: ClusterFlags
 ) -> None:
-    async with open_cluster(cluster_flags.resolve()) as (store, keys):
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
         now = datetime.now().astimezone()
-        explanations, revision = await (
-            explain_faults(store, keys, faults, now) if faults else explain_objects(store, keys, objects, now)
-        )
+        if faults:
+            explanations, revision = await explain_faults(store, keys, cluster_target, faults, now)
+        else:
+            explanations, revision = await explain_objects(store, keys, cluster_target, objects, now)
     if output != "text":
         documents = [as_document(explanation.document()) for explanation in explanations]
         listing = as_list("Explanation", documents, revision)

@@ -24,6 +24,7 @@ from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
 from infctl.view.models.resources import as_list
 from infctl.view.state.labels import carries, labels_of
+from infctl.view.state.snapshot import Snapshot
 
 HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events, verdicts, models.
 
@@ -85,12 +86,14 @@ async def show_kinds(
     no_headers: bool,
     keep: Callable[[Doc], bool] | None,
     cluster_flags: ClusterFlags,
+    snapshot: Snapshot | None = None,
 ) -> None:
-    """Print the requested objects that pass `keep`. Raises NotFound for names that do not exist."""
+    """Print the requested objects that pass `keep`, of `snapshot` if given. Raises NotFound for unknown names."""
     gc.disable()  # everything read here lives until exit, and scanning 20,000 streams is slow
     cluster_target = cluster_flags.resolve()
-    async with open_cluster(cluster_target) as (store, keys):
-        snapshot = await read_snapshot(store, keys, [*kinds, Kind.GATEWAY] if Kind.STREAM in kinds else kinds)
+    if snapshot is None:
+        async with open_cluster(cluster_target) as (store, keys):
+            snapshot = await read_snapshot(store, keys, [*kinds, Kind.GATEWAY] if Kind.STREAM in kinds else kinds)
     for note in await update_positions(snapshot, cluster_target, kinds.get(Kind.STREAM, ())):
         io.err(io.printable(note))
     picked = {kind: pick(documents(snapshot, kind), kind, names) for kind, names in kinds.items()}

@@ -1,8 +1,10 @@
 """`infctl streams`: list, inspect and follow individual streams."""
 
 import gc
+from collections.abc import Sequence
 from contextlib import aclosing
-from datetime import datetime
+from datetime import datetime, timedelta
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -14,23 +16,32 @@ from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output, TextForm
 from infctl.cli.output.data import print_json, print_lines, print_names, print_yaml
 from infctl.cli.output.page import print_page
 from infctl.cli.output.table import print_table
+from infctl.cli.period import Until, parse_period
 from infctl.cli.runner import run_async
 from infctl.cli.stream_options import StreamFlags
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.cli.watch import watch_kinds
-from infctl.client.connect import open_cluster
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.query.history import QUICK_TIMEOUT_S, History
 from infctl.client.query.positions import update_positions
 from infctl.client.query.streams import fetch_details, follow
 from infctl.client.state.read import read_prefixes
-from infctl.domain.errors import UsageError
+from infctl.domain.errors import NotFound, UsageError
+from infctl.store.records.history import MAX_ROWS, RequestRow
+from infctl.store.stamp import now_ms
+from infctl.store.stream_intents import read_streams
+from infctl.store.usage_sums import DAY
 from infctl.view.describe.context import PageContext
 from infctl.view.documents.build import Doc, stream_view
-from infctl.view.documents.columns import rows
+from infctl.view.documents.columns import COLUMNS, Column, tabulate
+from infctl.view.history.merge import SORT_KEYS, RequestFilter
+from infctl.view.history.requests import REQUEST_COLUMNS, request_view
 from infctl.view.kinds import Kind
 from infctl.view.models.base import as_document
 from infctl.view.models.resources import as_list
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.filter import StreamFilter
+lazy from infctl.client.query.explain import explain_stream
 lazy from infctl.view.streams.report import page_of, report
 
 HELP = """List, inspect, follow and replay streams.
@@ -42,9 +53,14 @@ SYNONYMS = {"list": "ls", "get": "ls", "describe": "show", "inspect": "show", "f
             "save": "export", "run": "replay"}  # fmt: skip
 LS = """List streams, oldest first. Only running streams are shown unless --state is set.
 
+With --since or --until, list the requests that started in that period, with their latency, from the gateways' history.
+Sorting by ttft or duration implies --since 1h.
+
 \b
 Examples:
   infctl streams ls
+  infctl streams ls --since 14:00 --until 14:05 --sort-by ttft
+  infctl streams ls --since 1d --state failed,refused
   infctl streams ls --group llama-a --older 5m
   infctl streams ls --client team-a --contract none -o json
   infctl streams ls --state ended --sort-by tokens
@@ -52,6 +68,7 @@ Examples:
 """
 SHOW = """Show a stream's recovery contract, attempts, token positions and budgets.
 
+The id may be any that its client saw. Of a request that ended long ago, it shows what `infctl explain` does.
 --tokens adds the output so far. It requires the admin token, and the access is recorded as an event.
 
 \b
@@ -72,7 +89,8 @@ Examples:
 Id = Annotated[str, typer.Argument(metavar="stream/ID", show_default=False)]
 Tokens = Annotated[bool, typer.Option("--tokens", help="Include the output; the access is recorded.")]
 REFILTER_INTERVAL_S = 1.0  # seconds between re-evaluations of --older and --younger
-SORT_KEYS = ("age", "tokens", "moves", "group", "state", "client")
+LATENCIES = ("ttft", "duration")  # which only the history has
+DEFAULT_LIMIT = 1000
 
 
 def command() -> Any:
@@ -97,16 +115,30 @@ def ls(
     *,
     stream_flags: StreamFlags,
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing changes.")] = False,
-    sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORT_KEYS), help="Sort key.")] = "age",
+    sort_by: Annotated[str, typer.Option("--sort-by", metavar="KEY", help=f"One of: {', '.join(SORT_KEYS)}.")] = "age",
+    since: Annotated[
+        str, typer.Option("--since", metavar="TIME", help="List past requests from this age or time on.")
+    ] = "",
+    until: Until = "",
+    limit: Annotated[
+        int, typer.Option("--limit", metavar="N", min=1, max=MAX_ROWS - 1, help="Maximum number of past requests.")
+    ] = DEFAULT_LIMIT,
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
 ) -> None:
     if sort_by not in SORT_KEYS:
         raise UsageError(f"unknown sort key {sort_by!r}", hint=f"one of: {', '.join(SORT_KEYS)}")
-    stream_filter = stream_flags.to_filter()
+    if watch and (since or until):
+        raise UsageError("--since and --until cannot be combined with -w")
     if watch and sort_by != "age":
         raise UsageError("--sort-by cannot be combined with -w",
                          hint="infctl dashboard can sort a live list")  # fmt: skip
+    if since or until or sort_by in LATENCIES:
+        since_ms, until_ms = parse_period(since, until, timedelta(hours=1), datetime.now())
+        request_filter = stream_flags.to_request_filter(int(since_ms), int(until_ms or now_ms() + DAY))
+        run_async(_ls_history(request_filter, sort_by, limit, output, no_headers, cluster_flags))
+        return
+    stream_filter = stream_flags.to_filter()
     if watch:
         run_async(_watch(stream_filter, output, no_headers, cluster_flags))
         return
@@ -147,15 +179,46 @@ async def _ls(
     elif sort_by != "age":
         records.sort(key=lambda r: {"group": r.group, "state": r.state, "client": r.principal}[sort_by])
     documents = [as_document(stream_view(r.stream, r)) for r in records]
+    listing = as_list(Kind.STREAM.title, documents, snapshot.revision)
+    _print_listing(listing, COLUMNS[Kind.STREAM], output, no_headers, cluster_target)
+
+
+async def _ls_history(
+    request_filter: RequestFilter,
+    sort_by: str,
+    limit: int,
+    output: Output,
+    no_headers: bool,
+    cluster_flags: ClusterFlags,
+) -> None:
+    gc.disable()
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
+        history = History((await read_prefixes(store, keys, ("gateways",))).gateways, cluster_target)
+    requests = await history.list_requests(request_filter, sort_by, limit + 1)
+    history.check_answered()
+    listing = as_list("Request", [as_document(request_view(row)) for row in requests[:limit]])
+    _print_listing(listing, REQUEST_COLUMNS, output, no_headers, cluster_target)
+    io.flush()
+    if len(requests) > limit:
+        io.err(f"note: these are only the first {limit}; raise --limit, or ask for a shorter period")
+    for note in history.notes:
+        io.err(io.printable(f"note: {note}"))
+
+
+def _print_listing(
+    listing: Doc, columns: Sequence[Column], output: Output, no_headers: bool, cluster_target: ClusterTarget
+) -> None:
+    documents = listing["items"]
     if output in (Output.JSON, Output.YAML):
-        (print_json if output is Output.JSON else print_yaml)(as_list(Kind.STREAM.title, documents, snapshot.revision))
+        (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.JSONL:
         print_lines(documents)
     elif output is Output.NAME:
         print_names(Kind.STREAM, documents)
     elif documents:
-        columns, cells = rows(Kind.STREAM, documents, now, wide=output is Output.WIDE)
-        print_table(columns, cells, headers=not no_headers)
+        now = datetime.now().astimezone()
+        print_table(*tabulate(columns, documents, now, wide=output is Output.WIDE), headers=not no_headers)
     else:
         io.err(f"no matching streams in cluster {cluster_target.cluster} ({cluster_target.origin})")
 
@@ -168,8 +231,19 @@ def show(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False, output
 async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFlags) -> None:
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
-        choices = await fetch_details(store, keys, cluster_target, stream, content=tokens)
-        page_context = PageContext(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
+        snapshot = await read_prefixes(store, keys, ("events", "gateways"))
+        page_context = PageContext(snapshot, datetime.now().astimezone())
+        fetch = partial(fetch_details, store, keys, cluster_target, content=tokens)
+        try:
+            choices = await fetch(stream)
+        except NotFound:
+            history = History(snapshot.gateways, cluster_target, QUICK_TIMEOUT_S)
+            if not (requests := await history.find_requests(stream)):
+                raise
+            if not tokens and not await read_streams(store, keys, requests[0].id):
+                await _show_remembered(page_context, cluster_target, requests[0], output)
+                return
+            choices = await fetch(requests[0].id)
     for details in choices:
         if details.error is not None:
             io.err(io.printable(f"note: showing data from etcd only: {details.error.message}"))
@@ -185,6 +259,13 @@ async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFl
         if details.info is not None and (content := details.info.content) is not None:
             io.out(f"\n{io.paint('Tokens', 'bold')}\n  {' '.join(map(str, content.token_ids))}")
             io.out(f"\n{io.paint('Text', 'bold')}\n{io.printable(content.text)}")
+
+
+async def _show_remembered(context: PageContext, cluster_target: ClusterTarget, row: RequestRow, output: str) -> None:
+    if output == "text":
+        print_page((await explain_stream(context, cluster_target, row.id)).page)
+    else:
+        (print_json if output == "json" else print_yaml)(as_list("Request", [as_document(request_view(row))]))
 
 
 def tail(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False) -> None:

@@ -9,7 +9,6 @@ import msgspec
 from infctl.client.api.gateway import open_gateway
 from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import Conflict, InfctlError, NotFound, UsageError
-from infctl.domain.ids import is_stream_id
 from infctl.domain.request.phases import TERMINAL
 from infctl.ports.store import Store
 from infctl.store.codec import decode
@@ -36,12 +35,7 @@ async def look_up(store: Store, keys: Keys, stream_id: str) -> list[StreamRecord
     """Return a stream, or all streams of a request. Raises NotFound or StoreError."""
     records = await read_streams(store, keys, stream_id)
     if not records:
-        hint = (
-            "infctl streams ls"
-            if is_stream_id(stream_id)
-            else "an id is r followed by 26 characters: infctl streams ls"
-        )
-        raise NotFound(f"stream/{stream_id} not found", hint=hint)
+        raise NotFound(f"stream/{stream_id} not found", hint="infctl streams ls --since 1h")
     return records
 
 

@@ -43,10 +43,12 @@ class PageContext:
         actor: str = "",
         faults: Iterable[str] = (),
         lost: Iterable[str] = (),
+        during: tuple[str, str] = ("", ""),
     ) -> None:
         """Add the latest events about these subjects to the page, oldest first.
 
-        Includes events by `actor`, events of `faults`, and fault notices and suspicions of the `lost` launches.
+        Includes events by `actor`, events of `faults`, and fault notices and suspicions of the `lost` launches. Of the
+        time `during`, it includes all that are not about other streams.
         """
         subjects = frozenset((subject_address, *others))
         fault_ids = frozenset(f for f in faults if f)
@@ -58,6 +60,7 @@ class PageContext:
             or (actor and event.actor == actor)
             or (event.fault_id and event.fault_id in fault_ids)
             or (event.kind in _LAUNCH_END_EVENTS and event.fields.get("launch") in launches)
+            or (during[0] < event.at <= during[1] and not event.subject.startswith("stream/"))
         ]
         page.events = [self._format_event(event, subject_address) for event in events[-MAX_EVENTS:]]
         page.earlier = len(events) - len(page.events)

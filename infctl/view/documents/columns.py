@@ -1,6 +1,6 @@
 """Table columns for each kind of object. Cells are formatted from the object's document."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -268,8 +268,14 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
 
 
 def rows(kind: Kind, documents: list[Doc], now: datetime, *, wide: bool) -> tuple[list[Column], list[list[str]]]:
+    return tabulate(COLUMNS[kind], documents, now, wide=wide)
+
+
+def tabulate(
+    all_columns: Sequence[Column], documents: list[Doc], now: datetime, *, wide: bool
+) -> tuple[list[Column], list[list[str]]]:
     """Return the columns to show and the text of every cell."""
-    columns = [column for column in COLUMNS[kind] if wide or not column.wide]
+    columns = [column for column in all_columns if wide or not column.wide]
     columns = [
         column for column in columns if not column.optional or any(column.cell(d, now) != "-" for d in documents)
     ]

@@ -7,6 +7,7 @@ from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
 from infctl.view.explain.bystanders import BystandersView
 from infctl.view.explain.signal import Signal
+from infctl.view.history.requests import RequestStatusView
 from infctl.view.humanize import clock
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, PreparationView
@@ -40,7 +41,10 @@ class MoveView(View, frozen=True, kw_only=True):
 
 
 class ExplanationStatusView(View, frozen=True, kw_only=True):
-    """`state` is the verdict and `why` explains it. `signals` lists the recorded reasons, most important first."""
+    """`state` is the verdict and `why` explains it. `signals` lists the recorded reasons, most important first.
+
+    `request` is what the history has of a stream's request.
+    """
 
     address: str
     state: str
@@ -49,6 +53,7 @@ class ExplanationStatusView(View, frozen=True, kw_only=True):
     moves: list[MoveView]
     preparation: PreparationView | None
     bystanders: list[BystandersView]
+    request: RequestStatusView | None
 
 
 class ExplanationView(View, frozen=True, kw_only=True, tag_field="kind", tag="Explanation"):
@@ -69,6 +74,7 @@ class Explanation:
     moves: list[MoveView] = field(default_factory=list)
     preparation: PreparationView | None = None
     bystanders: list[BystandersView] = field(default_factory=list)
+    request: RequestStatusView | None = None
 
     def document(self) -> ExplanationView:
         status = ExplanationStatusView(
@@ -89,6 +95,7 @@ class Explanation:
             moves=self.moves,
             preparation=self.preparation,
             bystanders=self.bystanders,
+            request=self.request,
         )
         name = Metadata(name=self.page.address.partition("/")[2], created_at=None)
         return ExplanationView(api_version=API_VERSION, metadata=name, spec=None, status=status)

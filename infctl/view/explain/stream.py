@@ -1,17 +1,21 @@
-"""`infctl explain stream/ID`: why a stream is on its group, whether it migrated, and where it could go now."""
+"""`infctl explain stream/ID`: where a stream's time went, why it is on its group, and whether it migrated."""
 
 from typing import Any
 
 from infctl.domain.model import Role
 from infctl.store.records.cluster import EventRecord, StreamRecord
+from infctl.store.records.history import RequestRow
 from infctl.store.records.routing_choice import RoutingChoice
 from infctl.store.records.transfer import TransferRecord
+from infctl.store.usage_sums import UsageTable
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
 from infctl.view.describe.stream import add_preparation
 from infctl.view.documents.build import preparation_view
 from infctl.view.explain.endpoint import signals
 from infctl.view.explain.explanation import Explanation, MoveView, format_time
+from infctl.view.explain.request import add_surroundings, add_times, describe_wait, request_page
+from infctl.view.history.requests import request_view
 from infctl.view.humanize import duration
 from infctl.view.tones import Tone
 
@@ -22,10 +26,37 @@ _DEPARTURES = {
 }
 
 
-def stream(ctx: PageContext, name: str) -> Explanation:
-    """Explain a stream from its record, its events and the groups that serve its model."""
-    record = ctx.snapshot.streams[name]
+def stream(ctx: PageContext, name: str, row: RequestRow | None = None, usage: UsageTable | None = None) -> Explanation:
+    """Explain a stream from its record, its request's `row` in the history, or both. `usage` is that of its time."""
+    record = ctx.snapshot.streams.get(name)
     moves = _find_moves(ctx, name)
+    if record is not None:
+        page = _record_page(ctx, record, moves)
+    else:
+        assert row is not None
+        page = request_page(row)
+    if row is not None:
+        add_times(page, row, ctx.now)
+        has_own_story = moves or row.error or (record is not None and (record.preparation or not record.launch))
+        if wait := describe_wait(row):
+            page.why = f"{page.why}; {wait}" if has_own_story and page.why else wait
+    page.table("Migrations, oldest first", ("WHEN", "FROM", "AT TOKEN", "TO", "STALL", "FAULT", "REASON"),
+               [_move_row(ctx, move) for move in moves], right="TOKEN")  # fmt: skip
+    if record is not None and is_live(record):
+        page.table("Candidate groups", ("GROUP", "ELIGIBLE", "REASON"), _candidate_rows(ctx, record))
+    during = add_surroundings(ctx, page, row, usage) if row is not None and usage is not None else ("", "")
+    faults = [move.fault_id for move in moves if move.fault_id]
+    ctx.add_events(page, f"stream/{name}", faults=faults, lost=[move.left or "" for move in moves], during=during)
+    for fault in dict.fromkeys(faults):
+        page.step("See the other effects of that fault:", "infctl events --fault", fault)
+    if record is not None and record.group and (signals(ctx.snapshot, record.group) or record.state == "FAILED"):
+        page.step("See its worker's current state:", "infctl explain", f"endpoint/{record.group}")
+    preparation = preparation_view(record.preparation) if record else None
+    return Explanation(page, [], moves, preparation, request=request_view(row).status if row else None)
+
+
+def _record_page(ctx: PageContext, record: StreamRecord, moves: list[MoveView]) -> Page:
+    name = record.stream
     page = Page(
         f"stream/{name}",
         record.state,
@@ -49,17 +80,7 @@ def stream(ctx: PageContext, name: str) -> Explanation:
     page.fact(
         "Migrations", count(record.migrations, "migration") + " after a fault", f"{len(moves)} in retained events"
     )
-    page.table("Migrations, oldest first", ("WHEN", "FROM", "AT TOKEN", "TO", "STALL", "FAULT", "REASON"),
-               [_move_row(ctx, move) for move in moves], right="TOKEN")  # fmt: skip
-    if is_live(record):
-        page.table("Candidate groups", ("GROUP", "ELIGIBLE", "REASON"), _candidate_rows(ctx, record))
-    ctx.add_events(page, f"stream/{name}", faults=[move.fault_id or "" for move in moves],
-              lost=[move.left or "" for move in moves])  # fmt: skip
-    for fault in dict.fromkeys(move.fault_id for move in moves if move.fault_id):
-        page.step("See the other effects of that fault:", "infctl events --fault", fault)
-    if record.group and (signals(ctx.snapshot, record.group) or record.state == "FAILED"):
-        page.step("See its worker's current state:", "infctl explain", f"endpoint/{record.group}")
-    return Explanation(page, [], moves, preparation_view(record.preparation))
+    return page
 
 
 def _describe_routing(ctx: PageContext, record: StreamRecord, choice: RoutingChoice) -> list[str]:
@@ -76,7 +97,7 @@ def _describe_routing(ctx: PageContext, record: StreamRecord, choice: RoutingCho
         f"{target} {reasons.get(choice.by, 'was chosen by load: no cached prefix counted')}",
         f"{choice.cached} of {count(choice.tokens, 'token')} expected in its cache",
         f"{record.cached_tokens} found" if record.cached_tokens and record.attempt == 1 else "",
-        f"{count(choice.requests, 'request')} running and {count(choice.queued, 'token')} queued there",
+        f"{count(choice.requests, 'request')} running and {count(choice.queued, 'token')} queued there when sent",
     ]
     groups = {endpoint.launch: f"group/{name}" for name, endpoint in ctx.snapshot.endpoints.items()}
     return facts + [f"{groups.get(launch, launch)} had {n} cached" for launch, n in choice.elsewhere.items()]

@@ -9,6 +9,7 @@ from infctl.domain.ids import request_of
 from infctl.domain.model import Contract
 from infctl.domain.request.phases import TERMINAL, Phase
 from infctl.store.records.cluster import StreamRecord
+from infctl.store.records.history import RUNNING
 from infctl.view.documents.build import Doc
 from infctl.view.humanize import seconds_since
 from infctl.view.kinds import nearest
@@ -22,6 +23,8 @@ _STATES = {
     "all": frozenset(Phase),
     **{phase.value.lower(): frozenset((phase.value,)) for phase in Phase},
 }
+_ENDED = ("completed", "cancelled", "refused", "failed")
+_OUTCOMES = {"ended": _ENDED, "all": (RUNNING, *_ENDED), **{outcome: (outcome,) for outcome in (RUNNING, *_ENDED)}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +89,11 @@ class StreamFilter:
 def states_of(words: Iterable[str]) -> frozenset[str]:
     """Parse `running`, `ended`, `all` or state names. Raises UsageError."""
     return frozenset().union(*(_STATES[_check_choice(word.lower(), _STATES, "state")] for word in words))
+
+
+def outcomes_of(words: Iterable[str]) -> frozenset[str]:
+    """As `states_of`, for requests in the history. Raises UsageError."""
+    return frozenset().union(*(_OUTCOMES[_check_choice(word.lower(), _OUTCOMES, "state")] for word in words))
 
 
 def contracts_of(words: Iterable[str]) -> frozenset[str]:

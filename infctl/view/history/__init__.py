@@ -1,0 +1,1 @@
+"""The request history: the gateways' answers as one, and its tables and documents."""
