@@ -4,6 +4,7 @@ Invariants: a GPU is taken while any spec names it, would use it by default, or 
 removes becomes free in the same plan.
 """
 
+import copy
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
@@ -62,6 +63,15 @@ class Inventory:
         self.names |= self.running
         for group in cluster.groups:
             self.add(group)
+
+    def copy(self) -> Inventory:
+        """Return an inventory in which placements can be tried."""
+        trial = copy.copy(self)
+        trial.groups_on = defaultdict(list, {node: list(groups) for node, groups in self.groups_on.items()})
+        trial.users = copy.deepcopy(self.users)
+        trial.names = set(self.names)
+        trial.numbers = defaultdict(count)
+        return trial
 
     def add(self, group: Group) -> None:
         self.names.add(group.name)

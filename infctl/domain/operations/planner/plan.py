@@ -16,6 +16,7 @@ from infctl.domain.operations.planner.replicas import Context, sort_replicas
 from infctl.domain.operations.planner.rollout import plan_pool
 from infctl.domain.operations.planner.sleep import plan_sleep
 from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, Sleep, State
+from infctl.domain.operations.planner.spreading import Spreading
 from infctl.domain.operations.planner.steps import Stage, Steps
 from infctl.domain.operations.planner.timers import Memory, Timers
 
@@ -39,6 +40,7 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
     for group in cluster.groups:
         groups[group.pool].append(group)
     sleep = plan_sleep([pool for pool in cluster.pools if not _find_spec_problem(pool.spec)], cluster, context)
+    spreading = Spreading(cluster, context)
     actions: list[Action] = []
     statuses = {}
     invalid = {}
@@ -54,7 +56,7 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
             message = f"invalid spec: {problem}"
             invalid[name] = replace(status, state=State.FAILED, message=message, hint=hint, roles=roles)
         else:
-            steps, statuses[name] = plan_pool(pool, pool_groups, context, sleep.get(name, Sleep()), stamp)
+            steps, statuses[name] = plan_pool(pool, pool_groups, context, sleep.get(name, Sleep()), spreading, stamp)
             actions += steps
     for name in sorted(groups.keys() - cluster.unreadable_pools):
         actions += _remove_all(PoolSpec(name, disruptions=len(groups[name])), groups[name], context)

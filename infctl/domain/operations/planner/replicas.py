@@ -36,6 +36,7 @@ class Replicas:
     parked: list[Group] = field(default_factory=list)  # drained by an operator; they keep their place
     leaving: list[Group] = field(default_factory=list)  # drained by the controller
     trouble: dict[str, str] = field(default_factory=dict)  # by group: why it is evicted, or soon will be
+    preferred_nodes: set[str] = field(default_factory=set)  # for its next group
 
     @property
     def size(self) -> int:

@@ -22,6 +22,7 @@ from infctl.domain.operations.planner.report import (
     role_status,
 )
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, Sleep, SleepState, State
+from infctl.domain.operations.planner.spreading import Spreading
 from infctl.domain.operations.planner.steps import Stage, Steps
 from infctl.domain.operations.planner.timers import Timers
 
@@ -30,7 +31,7 @@ NO_BUDGET = "budgets.disruptions is 0, so no group that serves may be drained"
 
 
 def plan_pool(
-    pool: Pool, groups: Sequence[Group], context: Context, sleep: Sleep, stamp: str
+    pool: Pool, groups: Sequence[Group], context: Context, sleep: Sleep, spreading: Spreading, stamp: str
 ) -> tuple[list[Action], PoolStatus]:
     """Plan a pool that has templates. `groups` include the hand-written ones."""
     status = host_failures.expire(history.record_spec(pool, stamp), groups, context)
@@ -38,10 +39,19 @@ def plan_pool(
     if (decided := decide(rollout)) != rollout.status:
         rollout = Assessment(pool, decided, groups, context)
     is_stored = pool.status is not None and _decisions(pool.status) == _decisions(rollout.status)
+    progress = describe_progress(rollout.roles)
+    move = spreading.advance(rollout)
     actions, status = _take_steps(rollout)
+    if move and status.state == State.PROGRESSING and _is_fully_ready(rollout):
+        why = rollout.roles[move.role].trouble[move.source]
+        status = replace(status, state=State.COMPLETE, message=f"{progress}; replacing group/{move.source}: {why}")
     if not is_stored:
         return [], status
     return actions, status
+
+
+def _is_fully_ready(rollout: Assessment) -> bool:
+    return all(sum(group.ready for group in role.groups) >= role.wanted for role in rollout.roles.values())
 
 
 def _decisions(status: PoolStatus) -> object:

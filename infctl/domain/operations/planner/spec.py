@@ -74,6 +74,7 @@ class Autoscale:
     min_stay: float | None = None
 
 
+SPREAD_AFTER = 300.0  # in maintenance the next host's drain comes sooner, and a new replica's cache has filled by then
 SLEEPING_LAUNCH_WAIT = 3600.0  # another pool's load and stay and then its own load, at 10 to 20 minutes each
 
 

@@ -216,7 +216,7 @@ class Steps:
             reason = f"replaces group/{name}: {replicas.trouble[name]}"
         elif replicas.old:
             reason = "rollout"
-        for group in placer.place(count, peers, self._vacated[replicas.role]):
+        for group in placer.place(count, peers, replicas.preferred_nodes or self._vacated[replicas.role]):
             hosts = tuple(group.hosts)
             self.actions.append(Create(group.name, group.pool, group.role, template_hash, spec.template, hosts, reason))
             outcome.created += 1
