@@ -12,6 +12,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import InfctlError, NotFound, PartialFailure, StoreError, UsageError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
+from infctl.view.state.gpus import find_gpu
 from infctl.view.state.labels import labels_of, nodes_with
 
 
@@ -21,11 +22,17 @@ def targets_of(words: Sequence[str], *kinds: str) -> list[str]:
 
 
 async def select_targets(store: Store, keys: Keys, targets: list[str], labels: str) -> list[str]:
-    """Return `targets`, or the nodes that match `labels`. Raises NotFound, or UsageError unless exactly one is set."""
+    """Return `targets` with the GPUs' full names, or the nodes that match `labels`.
+
+    Raises NotFound, or UsageError unless exactly one is set.
+    """
     if bool(targets) == bool(labels):
         raise UsageError("name a target or pass -l KEY=VALUE" + (", not both" if labels else ""))
+    if any(target.startswith("gpu/") for target in targets):
+        snapshot = await read_prefixes(store, keys, ("nodes",))
+        targets = [f"gpu/{find_gpu(snapshot, t).name}" if t.startswith("gpu/") else t for t in targets]
     if targets:
-        return targets
+        return list(dict.fromkeys(targets))
     nodes = nodes_with(await read_prefixes(store, keys, ("nodes",)), labels_of(labels))
     if not nodes:
         raise NotFound(f"no node matches {labels}", hint="infctl get nodes -o wide")

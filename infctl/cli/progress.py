@@ -38,7 +38,7 @@ from infctl.view.state.intents import is_over
 
 REPEAT_PROGRESS_S = 10.0
 DEADLINE_SLACK_S = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL
-_KINDS = {"user": "user",
+_KINDS = {"user": "user", "gpu": "gpu",
           "group": "group", "groups": "group", "g": "group", "node": "node", "nodes": "node", "no": "node",
           "pool": "pool", "pools": "pool", "p": "pool", "verdict": "verdict", "verdicts": "verdict",
           "gateway": "gateway", "gateways": "gateway", "gw": "gateway"}  # fmt: skip
@@ -47,6 +47,8 @@ _UNITS = {"d": 86400.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 def parse_target(word: str, *kinds: str) -> str:
     """Expand an address such as `g/x` to `group/x`. Raises UsageError unless it is one of `kinds`."""
+    if "gpu" in kinds and word.startswith("gpu/"):  # only the cluster knows the ways to name a GPU
+        return word
     kind, name = parse_address(word, {short: long for short, long in _KINDS.items() if long in kinds})
     return f"{kind}/{name}"
 
@@ -98,7 +100,7 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         if group.name in replaced:
             waits += f"; {REPLACE_FIRST.why}"
         streams = f", {count(group.streams, 'stream')}" if group.serves else ""
-        owner = f" on node/{group.node}" if owners - {plan.executors[0]} else ""
+        owner = f" on node/{group.node}" if owners - set(plan.executors[:1]) else ""
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")
         if group.forecast and not at_once and not later:
             io.err(f"    {_format_forecast(group.forecast, time_after(plan.schedule.hand_over))}")

@@ -115,7 +115,7 @@ def _judge_group(
     if (hold := records.holds.get(group.name)) is not None:
         if hold.actor == CONTROLLER and (pool.may_sleep or any(role.replicas for role in pool.roles.values())):
             return Prospect.COMING if is_replaceable else Prospect.UNKNOWN, "is being replaced"
-        if hold.by.startswith("node/") and is_replaceable:  # unlike after the drain of a single group
+        if not hold.by.startswith("group/") and is_replaceable:  # unlike after the drain of a single group
             return Prospect.COMING, "is being replaced"
         return Prospect.NONE, f"is {hold.state}"
     if group.node not in records.node_leases:

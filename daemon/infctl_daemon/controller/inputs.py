@@ -8,6 +8,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
@@ -21,6 +22,7 @@ from infctl.domain.routing.blame.poison import PoisonCounts
 from infctl.store.records.cluster import GroupSpec, NodeSpec, NodeStatus, PoolSpec
 from infctl.store.records.controller import CONTROLLER
 from infctl.store.records.gateways import LaunchLoad
+from infctl.store.records.gpus import GpuRecord
 from infctl.store.records.intents import Intent
 from infctl.store.spec_hash import template_hash
 from infctl.store.stamp import now_ms
@@ -82,11 +84,17 @@ def _build_node(snapshot: Snapshot, name: str, draining: bool) -> Node:
         name=name,
         alive=snapshot.is_alive(name),
         labels=status.labels,
-        gpus=convert(status.gpus, list[Gpu]),
+        gpus=[_build_gpu(record, spec) for record in status.gpus],
         cordoned=spec.cordoned or draining or (snapshot.is_alive(name) and is_unknown),
         drained=bool(spec.drain) or draining,
         incarnation=snapshot.node_leases[name].incarnation if name in snapshot.node_leases else "",
     )
+
+
+def _build_gpu(record: GpuRecord, node_spec: NodeSpec) -> Gpu:
+    gpu = convert(record, Gpu)
+    cordon = node_spec.find_cordon(record.pci)
+    return replace(gpu, cordoned=True, drained=cordon.drained) if cordon else gpu
 
 
 def _build_group(
@@ -159,6 +167,8 @@ def _drained_by(snapshot: Snapshot, spec: GroupSpec, drains: dict[str, Intent]) 
 def _describe_operation(snapshot: Snapshot, spec: GroupSpec, drains: dict[str, Intent]) -> str:
     targets = (f"group/{spec.name}", *(f"node/{host.node}" for host in spec.placement))
     intent = next((drains[target] for target in targets if target in drains), None)
+    if intent is None and (hold := snapshot.holds.get(spec.name)):  # the drain of a GPU
+        intent = next((drain for drain in drains.values() if drain.intent == hold.intent), None)
     if intent is None:
         return ""
     operation = f"{intent.kind} by {intent.actor}"

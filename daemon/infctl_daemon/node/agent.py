@@ -410,9 +410,9 @@ class Agent:
             reason = f": {hold.reason}" if hold.reason else ""
             loop.hold(f"{hold.state} by {hold.actor}{reason}")
             return
-        cordoned = [host.node for host in spec.placement if host.node in self._context.cluster.cordons]
+        cordoned = self._context.cluster.find_cordon(spec)
         if cordoned and not loop.begun:
-            loop.hold(f"waiting: node/{cordoned[0]} is cordoned")
+            loop.hold(f"waiting: {cordoned} is cordoned")
             return
         if spec.pool not in self._context.cluster.pools:
             loop.hold(f"waiting for pool {spec.pool}, which does not exist")

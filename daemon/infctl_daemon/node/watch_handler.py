@@ -136,13 +136,11 @@ class WatchHandler:
 
     def _on_node_spec(self, node: str, value: bytes | None) -> None:
         cluster = self._context.cluster
-        if value is not None and decode(NodeSpec, value).cordoned:
-            cluster.cordons.add(node)
-        elif node in cluster.cordons:
-            cluster.cordons.discard(node)
-            for group, (spec, _) in list(cluster.specs.items()):
-                if node in {host.node for host in spec.placement}:
-                    self.release_group(group)
+        cordons = {group: cluster.find_cordon(spec) for group, (spec, _) in cluster.specs.items()}
+        cluster.node_specs[node] = decode(NodeSpec, value) if value is not None else NodeSpec()
+        for group, cordon in cordons.items():
+            if cordon and cordon != cluster.find_cordon(cluster.specs[group][0]):
+                self.release_group(group)
 
     def _on_node_lease(self, node: str, value: bytes | None) -> None:
         nodes = self._context.cluster.nodes

@@ -1,4 +1,4 @@
-"""`infctl drain`: let a group, a node or a gateway finish its streams."""
+"""`infctl drain`: let a group, a node, a GPU or a gateway finish its streams."""
 
 import asyncio
 import contextlib
@@ -19,6 +19,7 @@ from infctl.client.connect import open_cluster
 from infctl.client.diagnose.quorum import forecast_quorum
 from infctl.client.ops.drain_plan import forecast_drains, make_plan, read_for_plans
 from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
+from infctl.client.ops.gpu_cordons import is_gpu, prepare_gpu_drains
 from infctl.client.ops.host_gateway import drain_host_gateway, gateway_of, plan_host_gateway
 from infctl.client.ops.intents import WrittenIntent, find_open, write_intents
 from infctl.domain.errors import InfctlError, NotFound
@@ -28,14 +29,14 @@ from infctl.ports.store import Store
 from infctl.store.keys import Keys
 from infctl.view.state.snapshot import Snapshot
 
-HELP = """Let a group, or every group with ranks on a node, finish its streams, then stop it until it is undrained.
+HELP = """Let a group, or every group on a node or a GPU, finish its streams, then stop it until it is undrained.
 
 Gateways stop sending it new requests. By default, streams still running after two minutes migrate to another group in
 the pool if they can, and SIGTERM comes 30 seconds before the deadline; a short deadline shortens both. Streams that can
 neither finish nor migrate fail with an explicit error. The deadline includes waits for the pool's minReady and
 disruption budget, and no group stops while these rules block another one of the same command. Draining a node also
 cordons it, and drains the gateway of the same name if another gateway can serve. The command names each model that will
-not answer, and warns if stopping the host would stop a member of etcd.
+not answer, and warns if stopping the host would stop a member of etcd. Draining a GPU cordons only that GPU.
 
 A drained gateway is not stopped and cuts nothing: it fails /ready, so that load balancers move on, and serves whatever
 still arrives. The command ends when it is idle, or with exit code 4 at the deadline. A node's gateway that does not
@@ -46,6 +47,7 @@ Examples:
   infctl drain group/llama-a --reason "new driver"
   infctl drain node/gpu-07 -m "fan noise" --deadline 5m --yes
   infctl drain node/gpu-07 node/gpu-08 -m "new switch"
+  infctl drain gpu/gpu-07/3 -m "runs hot"
   infctl drain -l rack=r07 -m "new switch" --dry-run
   infctl drain gateway/gw-01 --deadline 30m
   infctl drain group/llama-a --detach --yes
@@ -60,7 +62,7 @@ def command() -> Any:
 def drain(
     cluster_flags: ClusterFlags,
     addresses: Annotated[
-        list[str] | None, typer.Argument(metavar="group/NAME|node/NAME|gateway/NAME...", show_default=False)
+        list[str] | None, typer.Argument(metavar="group/NAME|node/NAME|gpu/GPU|gateway/NAME...", show_default=False)
     ] = None,
     labels: Labels = "",
     deadline: Annotated[
@@ -75,7 +77,7 @@ def drain(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    targets = targets_of(addresses or [], "group", "node", "gateway")
+    targets = targets_of(addresses or [], "group", "node", "gpu", "gateway")
     seconds = parse_duration(deadline) if deadline else 0.0
     if monitor:
         run_async(_monitor(targets, labels, cluster_flags))
@@ -146,13 +148,11 @@ async def _drain(
         gateways = {
             target: await plan_gateway_drain(store, keys, target, targets) for target in targets if is_gateway(target)
         }
-        groups_and_nodes = [target for target in targets if target not in gateways]
-        snapshot = await read_for_plans(store, keys) if groups_and_nodes else Snapshot()
+        with_groups = [target for target in targets if target not in gateways]
+        snapshot = await read_for_plans(store, keys) if with_groups else Snapshot()
         plans = {
-            target: await make_plan(
-                store, keys, snapshot, target, deadline, below_min=below_min, beside=groups_and_nodes
-            )
-            for target in groups_and_nodes
+            target: await make_plan(store, keys, snapshot, target, deadline, below_min=below_min, beside=with_groups)
+            for target in with_groups
         }
         nodes = [target for target in targets if target.startswith("node/")]
         host_gateways = {
@@ -174,9 +174,12 @@ async def _drain(
         reason = confirm_change(
             f"Drain {', '.join(targets)}?", Risk.MEDIUM, confirmation_word(targets), confirm_flags, cluster_target
         )
+        gpu_drains = await prepare_gpu_drains(store, keys, list(plans), reason)
         parameters = {
             target: {"deadline_s": plan.schedule.kill, "below_min": below_min, "launches": plan.launches}
+            | gpu_drains.get(target, {})
             for target, plan in plans.items()
+            if target in gpu_drains or not is_gpu(target)
         }
         drains = await write_intents(store, keys, IntentKind.DRAIN, parameters, reason=reason)
         host_drains: dict[str, WrittenIntent] = {}
@@ -185,6 +188,8 @@ async def _drain(
             if target in gateways:
                 written = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, gateway_deadline)
                 drains.append(written)
+            elif target not in parameters:
+                return io.out(f"{target} {'cordoned' if plans[target].groups else 'drained'}")
             else:
                 written = next(each for each in drains if each.intent.target == target)
             if not wait:

@@ -21,6 +21,7 @@ from infctl.store.records.cluster import Drain, EndpointRecord
 from infctl.store.stamp import ms_of, now_ms
 from infctl.view.humanize import duration
 from infctl.view.state.downtime import UNTIL_RESTARTED, forecast_downtime
+from infctl.view.state.gpus import find_gpu, groups_on_gpu
 from infctl.view.state.nodes import executors, groups_on
 from infctl.view.state.snapshot import Snapshot
 
@@ -80,7 +81,7 @@ async def make_plan(
     below_min: bool = False,
     beside: Iterable[str] = (),
 ) -> DrainPlan:
-    """Plan the stop of a group or node. The default deadline is the spec's; for a node, the longest of its groups.
+    """Plan the stop of a group, a node or a GPU. The default deadline is the longest in the specs of its groups.
 
     `beside` are groups and nodes drained at the same time, which take no streams. Raises NotFound or StoreError.
     """
@@ -90,6 +91,9 @@ async def make_plan(
             raise NotFound(f"{target} not found", hint="infctl get groups")
         nodes = [snapshot.groups[name].node]
         names = [name]
+    elif kind == "gpu":
+        names = groups_of(snapshot, target)
+        nodes = sorted({snapshot.groups[group].node for group in names})
     else:
         if name not in snapshot.node_leases and name not in snapshot.node_specs and name not in snapshot.node_status:
             raise NotFound(f"{target} not found", hint="infctl get nodes")
@@ -101,7 +105,7 @@ async def make_plan(
         min(t.hand_over for t in timers),
         max(t.kill_grace for t in timers),
     )
-    leaving = frozenset(names).union(*(_groups_of(snapshot, other) for other in beside))
+    leaving = frozenset(names).union(*(groups_of(snapshot, other) for other in beside))
     launches = {snapshot.endpoints[group].launch for group in leaving & snapshot.endpoints.keys()}
     blocks = await find_blocks(store, keys, launches, below_min=below_min)
     may_replace = _can_place_replacements(snapshot, {target, *beside})
@@ -110,7 +114,7 @@ async def make_plan(
         executors=tuple(nodes),
         unresponsive=tuple(node for node in nodes if node not in snapshot.node_leases),
         groups=tuple(
-            _plan_group(snapshot, group, blocks, schedule, leaving, may_replace and kind == "node") for group in names
+            _plan_group(snapshot, group, blocks, schedule, leaving, may_replace and kind != "group") for group in names
         ),
         schedule=schedule,
         launches=tuple(sorted(launches)),
@@ -118,8 +122,11 @@ async def make_plan(
     )
 
 
-def _groups_of(snapshot: Snapshot, address: str) -> list[str]:
+def groups_of(snapshot: Snapshot, address: str) -> list[str]:
+    """Return the groups that a drain of this group, node or GPU stops."""
     kind, _, name = address.partition("/")
+    if kind == "gpu":
+        return groups_on_gpu(snapshot, find_gpu(snapshot, address))
     return [name] if kind == "group" else groups_on(snapshot, name)
 
 

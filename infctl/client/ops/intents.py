@@ -49,7 +49,7 @@ class WrittenIntent:
 async def write_intent(
     store: Store, keys: Keys, kind: IntentKind, target: str, *, reason: str = "", parameters: dict[str, Any]
 ) -> WrittenIntent:
-    """Write an intent for `group/x` or `node/n`. Raises NotFound or StoreError."""
+    """Write an intent for a group, a node or a GPU. Raises NotFound or StoreError."""
     (written,) = await write_intents(store, keys, kind, {target: parameters}, reason=reason)
     return written
 
@@ -85,6 +85,8 @@ async def _build_intent(
         nodes = [decode(GroupSpec, txn.gets[0][0].value).node]
         if txn.gets[1]:
             generation = decode(Generation, txn.gets[1][0].value).generation
+    elif target_kind == "gpu":
+        nodes = parameters["owners"]
     else:
         await _check_node(store, keys, name)
         nodes = executors(await read_prefixes(store, keys, ("groups",)), name)
@@ -96,7 +98,7 @@ async def _build_intent(
         actor=actor(),
         reason=reason,
         at=now_text(),
-        executors=nodes if target_kind == "node" else [],
+        executors=nodes if target_kind != "group" else [],
         parameters=parameters,
     )
     return await with_timer(store, intent), nodes
@@ -159,11 +161,32 @@ class CordonResult:
 
 
 async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, reason: str = "") -> CordonResult:
-    """Write the node's spec and a completed intent in one transaction.
-
-    This takes effect at once, even if the node's daemon is down. Raises NotFound, Conflict or StoreError.
-    """
+    """Cordon or uncordon a node. Raises NotFound, Conflict or StoreError."""
     await _check_node(store, keys, node)
+
+    def change(spec: NodeSpec) -> NodeSpec:
+        if spec.cordoned == cordoned:
+            return spec
+        return msgspec.structs.replace(spec, cordoned=cordoned, reason=reason, actor=actor())
+
+    before = await write_cordon(store, keys, node, f"node/{node}", change, cordoned=cordoned, reason=reason)
+    return CordonResult(before.cordoned != cordoned, bool(before.drain))
+
+
+async def write_cordon(
+    store: Store,
+    keys: Keys,
+    node: str,
+    address: str,
+    change: Callable[[NodeSpec], NodeSpec],
+    *,
+    cordoned: bool,
+    reason: str,
+) -> NodeSpec:
+    """Write the node's changed spec and a completed intent for `address` in one transaction. Return the spec before.
+
+    This takes effect at once, even if the node's daemon is down. Raises Conflict or StoreError.
+    """
     kind = IntentKind.CORDON if cordoned else IntentKind.UNCORDON
     key = keys.node_spec(node)
     operator = actor()
@@ -171,12 +194,13 @@ async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, rea
         kv = await store.get(key)
         try:
             stored = decode_stored(NodeSpec, kv.value if kv else encode(NodeSpec()), kv.mod_revision if kv else 0)
-        except BadRecord:  # replace it, whichever state is wanted
+        except BadRecord:
+            if address != f"node/{node}":  # the node itself may be cordoned
+                raise
+            # replace it, whichever state is wanted
             stored = Stored(NodeSpec(cordoned=not cordoned), {}, kv.mod_revision if kv else 0)
-        if stored.record.cordoned == cordoned:
-            return CordonResult(False, bool(stored.record.drain))
-        spec = msgspec.structs.replace(stored.record, cordoned=cordoned, reason=reason, actor=operator)
-        address = f"node/{node}"
+        if (spec := change(stored.record)) == stored.record:
+            return stored.record
         intent = Intent(
             intent=intent_id(), kind=str(kind), target=address, actor=operator, reason=reason, at=now_text()
         )
@@ -195,7 +219,7 @@ async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, rea
                 ],
             )
         if txn.succeeded:
-            return CordonResult(True, bool(stored.record.drain))
+            return stored.record
         with contextlib.suppress(StoreError):
             await store.revoke(lease)
         await asyncio.sleep(0.05)
@@ -203,6 +227,5 @@ async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, rea
 
 
 def _event(intent: Intent, outcome: str) -> EventRecord:
-    return EventRecord(
-        at=intent.at, kind=f"node.{outcome}", subject=intent.target, actor=intent.actor, message=intent.reason
-    )
+    kind = f"{intent.target.partition('/')[0]}.{outcome}"
+    return EventRecord(at=intent.at, kind=kind, subject=intent.target, actor=intent.actor, message=intent.reason)

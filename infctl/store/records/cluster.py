@@ -8,7 +8,7 @@ from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy, may_sleep
 from infctl.domain.routing.cache.turns import CACHE_WAIT_SECONDS
 from infctl.store.codec import Record
-from infctl.store.records.gpus import FindingRecord, GpuRecord
+from infctl.store.records.gpus import FindingRecord, GpuCordon, GpuRecord
 from infctl.store.records.images import ImageSpec, PullStatus
 from infctl.store.records.kv_store import KvStore
 from infctl.store.records.models import ModelReport
@@ -64,6 +64,10 @@ class NodeSpec(Record, frozen=True, kw_only=True):
     actor: str = ""
     # the intent that drained the node; its groups are held while this is set
     drain: str = ""
+    gpu_cordons: list[GpuCordon] = msgspec.field(default_factory=list)
+
+    def find_cordon(self, pci: str) -> GpuCordon | None:
+        return next((cordon for cordon in self.gpu_cordons if cordon.pci == pci), None)
 
 
 CANARY_PROMPT = "Aa Bb Cc Dd Ee Ff Gg"  # no near ties follow it, yet damage shows sooner than in counting

@@ -3,9 +3,11 @@
 Values that change with every sample (temperature, memory, counters) are read from the daemon instead.
 """
 
+from collections.abc import Collection
+
 import msgspec
 
-from infctl.domain.gpu.types import FaultClass
+from infctl.domain.gpu.types import FaultClass, normal_pci
 from infctl.store.codec import Record
 from infctl.store.records.slo import SloPolicy
 
@@ -59,6 +61,33 @@ class GpuRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a finding holds it. One that is only a suspect may yet pass its check."""
         findings = (finding for finding in self.findings if finding.settled and finding.key != "suspect")
         return any(finding.fault_class in _HOLDING_CLASSES for finding in findings)
+
+
+class GpuCordon(msgspec.Struct, frozen=True, kw_only=True):
+    """An operator's cordon of the GPU at a PCI address, which also holds for a card that replaces it.
+
+    It repeats what identifies the GPU in a group's spec, because a daemon may start a group before its first sample.
+    """
+
+    pci: str
+    index: int = -1
+    uuid: str = ""
+    default_rank: int | None = None
+    drained: bool = False  # its replicas are replaced
+    actor: str = ""
+    reason: str = ""
+
+
+def is_taken(gpu: GpuRecord | GpuCordon, gpu_names: Collection[str], ranks: int) -> bool:
+    """Check whether a group takes this GPU: it names it, or names none and gets the first `ranks` visible ones."""
+    if not gpu_names:
+        return 0 <= (gpu.index if gpu.default_rank is None else gpu.default_rank) < ranks
+    return any(
+        name == str(gpu.index)
+        or (name.startswith("gpu-") and gpu.uuid.lower().startswith(name))
+        or normal_pci(name) == normal_pci(gpu.pci) != ""
+        for name in (name.strip().lower() for name in gpu_names)
+    )
 
 
 class XidRule(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):

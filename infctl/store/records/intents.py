@@ -8,7 +8,7 @@ from infctl.store.codec import Record
 
 
 class Hold(Record, frozen=True, kw_only=True):
-    """`groups/<g>/hold`: blocks new launches. `by` is what was drained: the group or its node.
+    """`groups/<g>/hold`: blocks new launches. `by` is what was drained: the group, its node or `gpu/NODE/PCI`.
 
     `state` is "draining" until the launch has stopped, then "drained".
     """

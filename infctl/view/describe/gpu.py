@@ -42,6 +42,8 @@ def describe_gpu(ctx: PageContext, gpu: Gpu) -> Page:
     page.fact("Driver", gpu.driver, f"recovery action {action}" if action else "")
     page.fact("State since", ctx.ago(record.since))
     page.fact("Held", "yes: new launches are blocked" if record.held else "no")
+    if cordon := gpu.cordon:
+        page.fact("Drained" if cordon.drained else "Cordoned", f"by {cordon.actor}", cordon.reason)
     page.table("Findings", FINDING_HEADS, finding_rows(ctx, [finding_view(finding) for finding in record.findings]),
                right="COUNT")  # fmt: skip
     page.table("Groups that use it", ("GROUP", "STATE", "POOL", "RANK", "LAUNCH", "STREAMS"),
@@ -113,6 +115,9 @@ def _advise(ctx: PageContext, page: Page, gpu: Gpu) -> None:
     if not gpu.is_node_live:
         page.step("Its current state is unknown. Check the node:", "infctl describe", f"node/{gpu.node}")
         return
+    if gpu.cordon:
+        undo = "undrain" if gpu.cordon.drained else "uncordon"
+        page.step("No new group starts on it. To use it again:", f"infctl {undo}", f"gpu/{name}")
     if record.action:
         page.step(record.action)
     if record.findings:

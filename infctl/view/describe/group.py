@@ -313,7 +313,7 @@ def _advise_on_spec(ctx: PageContext, page: Page, spec: GroupSpec) -> None:
     snapshot = ctx.snapshot
     name = spec.name
     pool = f"pool/{spec.pool}"
-    on_drained_node = name in snapshot.holds and snapshot.holds[name].by.startswith("node/")
+    on_drained_node = name in snapshot.holds and not snapshot.holds[name].by.startswith("group/")
     if spec.template_hash and spec.pool not in snapshot.pools:
         page.step("Its pool was deleted, so the controller drains and removes it.", "infctl controller status")
     elif is_retiring(snapshot, name):

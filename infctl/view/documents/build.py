@@ -102,6 +102,7 @@ def gpu_view(gpu: Gpu) -> m.GpuView:
             message=record.message or None,
             action=record.action or None,
             held=record.held,
+            cordoned=gpu.cordon is not None,
             recovery_action=action_name(record.recovery_action) or None,
             groups=record.groups,
             findings=[finding_view(finding) for finding in record.findings],

@@ -151,6 +151,7 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("REASON", "reason"),
         Column("GROUPS", lambda d, _: ",".join(d["status"]["groups"]) or "-"),
         _status("HELD", "held"),
+        Column("CORDONED", lambda d, _: "yes" if d["status"]["cordoned"] else "-", optional=True),
         Column("FINDINGS", lambda d, _: str(len(d["status"]["findings"])), right=True),
         Column("AGE", lambda d, now: age(d["status"]["since"], now), sort_by=lambda d: d["status"]["since"]),
         _status("PCI", "pci", wide=True),

@@ -99,6 +99,11 @@ def _node_signals(ctx: PageContext, name: str) -> Iterator[Signal]:
         yield Signal("Drained" if spec.drain else "Cordoned", spec.reason or "no reason was given", since,
                      f"it is {undo}ed", spec.actor, command=f"infctl {undo} {address}")  # fmt: skip
     for gpu in gpus_of(snapshot, name):
+        if cordon := gpu.cordon:
+            undo = "undrain" if cordon.drained else "uncordon"
+            yield Signal("GpuCordoned", f"GPU {gpu.record.index}: {cordon.reason or 'no reason was given'}", "",
+                         f"it is {undo}ed", cordon.actor, partial=True,
+                         command=f"infctl {undo} gpu/{short_name(gpu.name)}")  # fmt: skip
         if gpu.record.held and gpu.is_node_live:
             detail = reason_and_message(gpu.reason, gpu.record.message)
             yield Signal("GpuHeld", f"GPU {gpu.record.index} is {gpu.state}: {detail}", gpu.record.since,

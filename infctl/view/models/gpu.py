@@ -36,7 +36,7 @@ class NodeGpuView(View, frozen=True, kw_only=True):
 class GpuStatusView(View, frozen=True, kw_only=True):
     """`state` is ok, degraded, unknown, drain, reset, reboot or lost; it is unknown while the node's daemon is not
     responding. `held`: new launches are blocked. `action`: what the operator should do. `recoveryAction`: the driver's
-    recommendation, or null. `since`: when it entered this state.
+    recommendation, or null. `since`: when it entered this state. `cordoned`: an operator has cordoned or drained it.
     """
 
     node: str
@@ -51,6 +51,7 @@ class GpuStatusView(View, frozen=True, kw_only=True):
     message: str | None
     action: str | None
     held: bool
+    cordoned: bool
     recovery_action: str | None
     groups: list[str]
     findings: list[FindingView]

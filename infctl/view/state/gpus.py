@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from infctl.domain.errors import NotFound, UsageError
 from infctl.domain.gpu.types import FaultClass, GpuState, RecoveryAction, normal_pci
-from infctl.store.records.gpus import FindingRecord, GpuRecord
+from infctl.store.records.cluster import NodeSpec
+from infctl.store.records.gpus import FindingRecord, GpuCordon, GpuRecord, is_taken
 from infctl.view.kinds import nearest
 from infctl.view.models.gpu import FindingView, NodeGpuView
 from infctl.view.state.snapshot import Snapshot
@@ -24,6 +25,12 @@ class Gpu:
     record: GpuRecord
     driver: str
     is_node_live: bool
+    cordon: GpuCordon | None = None
+
+    @property
+    def slot(self) -> str:
+        """The address that stays the same when the card is replaced."""
+        return f"gpu/{self.node}/{self.record.pci}"
 
     @property
     def name(self) -> str:
@@ -51,12 +58,24 @@ def gpus_of(snapshot: Snapshot, node: str) -> list[Gpu]:
     status = snapshot.node_status.get(node)
     if status is None:
         return []
-    gpus = [Gpu(node, record, status.gpu_driver, node in snapshot.node_leases) for record in status.gpus]
+    spec = snapshot.node_specs.get(node, NodeSpec())
+    is_live = node in snapshot.node_leases
+    gpus = [Gpu(node, record, status.gpu_driver, is_live, spec.find_cordon(record.pci)) for record in status.gpus]
     return sorted(gpus, key=lambda gpu: (gpu.record.index < 0, gpu.record.index, gpu.record.pci))
 
 
 def every_gpu(snapshot: Snapshot) -> list[Gpu]:
     return [gpu for node in sorted(snapshot.node_status) for gpu in gpus_of(snapshot, node)]
+
+
+def groups_on_gpu(snapshot: Snapshot, gpu: Gpu) -> list[str]:
+    """Return the groups that run on the GPU, or whose specs name it."""
+    return sorted(
+        name
+        for name, spec in snapshot.groups.items()
+        if name in gpu.record.groups
+        or any(host.node == gpu.node and is_taken(gpu.record, host.gpus, 0) for host in spec.placement)
+    )
 
 
 def find_gpu(snapshot: Snapshot, query: str) -> Gpu:

@@ -143,8 +143,7 @@ class GroupLoop:
         """Check for what also holds up a first launch: an operator may have cordoned a host to repair it."""
         cluster = self._context.cluster
         spec_entry = cluster.specs.get(self.name)
-        hosts = spec_entry[0].placement if spec_entry else ()
-        return bool(self.hold_reason) or any(host.node in cluster.cordons for host in hosts)
+        return bool(self.hold_reason or (spec_entry and cluster.find_cordon(spec_entry[0])))
 
     def _is_next_launch_due(self) -> bool:
         """A planned restart applies the specification again only after the old launch has ended."""

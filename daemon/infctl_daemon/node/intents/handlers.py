@@ -70,6 +70,12 @@ class IntentHandlers:
                 groups.append(group)
         return groups
 
+    def groups_on_gpu(self, intent: Intent) -> list[str]:
+        """Return this node's groups among those that the drain of a GPU lists. Their names may have been reused."""
+        created_at = intent.parameters.get("groups", {})
+        specs = self._context.cluster.specs
+        return [group for group, (spec, _) in sorted(specs.items()) if created_at.get(group) == spec.created_at]
+
     def may_lift_hold(self, group: str, intent: Intent) -> bool:
         """Check that this daemon may lift the hold: as owner, or as the target if the owner is not an executor."""
         owner = self._context.cluster.owners.get(group, "")
@@ -106,7 +112,7 @@ class IntentHandlers:
         keys = self._context.keys
         holds = context.cluster.holds
         to_drain = []
-        controller_drains = self._controller_drains(groups) if by.startswith("node/") else {}
+        controller_drains = self._controller_drains(groups) if not by.startswith("group/") else {}
         for group in groups:
             hold = holds.get(group)
             if group in controller_drains:
@@ -139,7 +145,7 @@ class IntentHandlers:
             for group, hold in hold_of.items():
                 holds.setdefault(group, hold)  # do not wait for the watch
             drains = await self._run_drains(entry, status, to_drain, resumed=resumed)
-        if by.startswith("node/"):  # the node is not drained before the controller's drains on it have ended
+        if not by.startswith("group/"):  # a node or GPU is not drained before the controller's drains on it have ended
             controller_drains |= self._controller_drains(groups)
             intents = [drain.intent for drain in controller_drains.values()]
             if tasks := [self._tasks[name] for name in intents if name in self._tasks]:
@@ -173,8 +179,8 @@ class IntentHandlers:
         self._refuse_if_reserved(group)
         if (hold := context.cluster.holds.get(group)) is not None:
             raise IntentRefused(f"group/{group} is {hold.state} by {hold.actor}: undrain it first")
-        if cordoned := self._find_cordoned_host(group):
-            raise IntentRefused(f"node/{cordoned} is cordoned, so the group would not start again")
+        if cordoned := self._find_cordon(group):
+            raise IntentRefused(f"{cordoned} is cordoned, so the group would not start again")
         launch = ""
         with self._reserve([group], entry.intent):
             if (loop := self._loop_of(group)) is not None:
@@ -248,7 +254,7 @@ class IntentHandlers:
                 is_faulty=bool(intent.parameters.get("faulty")),
                 resumed=resumed,
                 old_launch=status.launch,
-                replace_first=bool(specs[group][0].template_hash) and intent.target.startswith("node/"),
+                replace_first=bool(specs[group][0].template_hash) and not intent.target.startswith("group/"),
                 beside=launches - {loop.state.launch, ""},
             )
             drains[group] = GroupDrain(
@@ -320,20 +326,20 @@ class IntentHandlers:
         if not active and group not in cluster.holds:
             await self.close(entry, State.DONE, "unchanged", "is not drained")
             return
-        cordoned = self._find_cordoned_host(group)
-        message = f"node/{cordoned} is cordoned; the group starts once it is uncordoned" if cordoned else ""
+        cordoned = self._find_cordon(group)
+        message = f"{cordoned} is cordoned; the group starts once it is uncordoned" if cordoned else ""
         await self.close(entry, State.DONE, "undrained", message, [Delete(keys.group_hold(group))])
         cluster.holds.pop(group, None)
         self._release_group(group)
 
-    async def undrain_node(self, entry: IntentEntry, node: str) -> None:
-        """Lift the holds of the node's drain. On that node itself, uncordon it in the same transaction."""
+    async def undrain_all(self, entry: IntentEntry, by: str) -> None:
+        """Lift the holds of the drain of a node or GPU. A node's own daemon uncordons it in the same transaction."""
         keys = self._context.keys
         context = self._context
         intent = entry.intent
 
         def list_held_groups() -> list[str]:
-            held = [group for group, hold in context.cluster.holds.items() if hold.by == f"node/{node}"]
+            held = [group for group, hold in context.cluster.holds.items() if hold.by == by]
             return sorted(group for group in held if self.may_lift_hold(group, intent))
 
         await self._cancel_drains(list_held_groups(), intent.actor)
@@ -341,9 +347,9 @@ class IntentHandlers:
         message = ""
         if groups:
             message = "1 group starts again" if len(groups) == 1 else f"{len(groups)} groups start again"
-        if node != context.node:
+        if by != f"node/{context.node}":
             ops: list[Op] = [Delete(keys.group_hold(group)) for group in groups]
-            outcome = ("undrained", message) if groups else ("unchanged", "is not drained")
+            outcome = ("undrained", message) if groups or by.startswith("gpu/") else ("unchanged", "is not drained")
             await self.close(entry, State.DONE, *outcome, ops)
             return
         for _ in range(5):
@@ -380,11 +386,10 @@ class IntentHandlers:
             await asyncio.wait(tasks)
         return bool(active)
 
-    def _find_cordoned_host(self, group: str) -> str:
-        """Return a cordoned host of the group, or ""."""
+    def _find_cordon(self, group: str) -> str:
+        """Return the address of a cordoned node or GPU of the group, or ""."""
         spec_entry = self._context.cluster.specs.get(group)
-        nodes = [host.node for host in spec_entry[0].placement] if spec_entry else []
-        return next((node for node in nodes if node in self._context.cluster.cordons), "")
+        return self._context.cluster.find_cordon(spec_entry[0]) if spec_entry else ""
 
     async def _read_node_spec(self) -> Stored[NodeSpec]:
         """Read this node's specification, retrying through store outages."""

@@ -177,7 +177,7 @@ class IntentRunner:
             deadline_ms=status.began_ms + deadline_of(intent) * 1000.0 if status else 0.0,
         )
         log = self._context.log
-        if isinstance(verdict, Expire) and status is not None and await self._is_stopped(kind, name):
+        if isinstance(verdict, Expire) and status is not None and await self._is_stopped(intent):
             verdict = Resume()  # nothing is left to stop; only the final status is written
         match verdict:
             case Leave():
@@ -199,6 +199,9 @@ class IntentRunner:
                 case IntentKind.DRAIN, "node":
                     groups = self._handlers.groups_on(name)
                     await self._handlers.drain(entry, groups, f"node/{name}", isinstance(verdict, Resume))
+                case IntentKind.DRAIN, "gpu":
+                    groups = self._handlers.groups_on_gpu(intent)
+                    await self._handlers.drain(entry, groups, intent.parameters["by"], isinstance(verdict, Resume))
                 case IntentKind.RESTART, "group":
                     await self._handlers.restart(entry, name, isinstance(verdict, Resume))
                 case IntentKind.CLEAR, "gpu":
@@ -208,7 +211,9 @@ class IntentRunner:
                 case IntentKind.UNDRAIN, "group":
                     await self._handlers.undrain_group(entry, name)
                 case IntentKind.UNDRAIN, "node":
-                    await self._handlers.undrain_node(entry, name)
+                    await self._handlers.undrain_all(entry, intent.target)
+                case IntentKind.UNDRAIN, "gpu":
+                    await self._handlers.undrain_all(entry, intent.parameters["by"])
                 case _:
                     raise IntentRefused(f"a node daemon cannot run {intent.kind} on a {kind}")
         except IntentRefused as refusal:
@@ -220,8 +225,11 @@ class IntentRunner:
             if entry.closed:
                 self._closed.add(intent.intent)
 
-    async def _is_stopped(self, kind: str, name: str) -> bool:
+    async def _is_stopped(self, intent: Intent) -> bool:
+        kind, name = self._parse_target(intent)
         groups = [name] if kind == "group" else self._handlers.groups_on(name)
+        if kind == "gpu":
+            groups = self._handlers.groups_on_gpu(intent)
         loops = [self._loop_of(group) for group in groups]
         for loop in loops:
             if loop is not None:

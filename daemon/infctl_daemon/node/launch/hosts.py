@@ -11,7 +11,7 @@ from infctl.config.host_address import is_loopback
 from infctl.domain.errors import StoreError
 from infctl.store.codec import BadRecord
 from infctl.store.records.cluster import GroupSpec, RankPart
-from infctl.store.records.gpus import GpuRecord
+from infctl.store.records.gpus import GpuRecord, is_taken
 from infctl_daemon.engine import roles
 from infctl_daemon.node.cluster.transactions import write_plan
 from infctl_daemon.node.context import GpuSuspicion, NodeContext
@@ -46,12 +46,7 @@ def held_gpus(gpus: Iterable[GpuRecord], gpu_names: Collection[str], ranks: int 
 
     A GPU that only needs a check is not listed: its host runs the check before it starts its member.
     """
-    names = {name.strip().lower() for name in gpu_names}
-    if names:
-        needed = [gpu for gpu in gpus if {gpu.uuid.lower(), str(gpu.index)} & names]
-    else:
-        needed = [gpu for gpu in gpus if 0 <= (gpu.index if gpu.default_rank is None else gpu.default_rank) < ranks]
-    held = [gpu for gpu in needed if gpu.held and not gpu.check_due]
+    held = [gpu for gpu in gpus if gpu.held and not gpu.check_due and is_taken(gpu, gpu_names, ranks)]
     return ", ".join(f"GPU {gpu.index} is held: {gpu.reason}" for gpu in held)
 
 

@@ -11,7 +11,7 @@ from infctl.domain.routing.blame.poison import PoisonCounts
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """Mirrors `GpuRecord`. `groups` have processes on it, even if their specs are gone."""
+    """Mirrors `GpuRecord`, with its cordon. `groups` have processes on it, even if their specs are gone."""
 
     index: int
     uuid: str = ""
@@ -24,6 +24,8 @@ class Gpu:
     model: str = ""
     memory_total: int = 0
     occupied: str = ""
+    cordoned: bool = False
+    drained: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ class DrainedBy(StrEnum):
 
     NOBODY = ""
     CONTROLLER = "controller"
-    NODE = "node"  # an operator drained one of its hosts
+    NODE = "node"  # an operator drained one of its hosts or GPUs
     OPERATOR = "operator"  # an operator drained or restarts the group itself
 
 

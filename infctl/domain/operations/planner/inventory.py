@@ -29,7 +29,7 @@ def is_healthy(gpu: Gpu) -> bool:
 
 
 def is_usable(gpu: Gpu) -> bool:
-    return is_healthy(gpu) and not gpu.occupied
+    return is_healthy(gpu) and not gpu.occupied and not gpu.cordoned
 
 
 def visible_gpus(node: Node) -> list[Gpu]:
@@ -43,6 +43,7 @@ class Inventory:
         self.weights = cluster.weights
         self.reports_gpus = any(node.gpus for node in nodes.values())
         self.models = sorted({gpu.model for node in nodes.values() for gpu in node.gpus})
+        self.has_gpu_cordons = any(gpu.cordoned for node in nodes.values() for gpu in node.gpus)
         self.moves = Moves(cluster)
         self.groups_on: dict[str, list[Group]] = defaultdict(list)
         self.users: dict[str, dict[str, set[str]]] = {}  # by node and GPU name; free GPUs are absent

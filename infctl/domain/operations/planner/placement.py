@@ -346,6 +346,8 @@ class Placer:
         return f"needs {self.gpus_per_host} GPU{'s' * (self.gpus_per_host > 1)}: {free} free{details}"
 
     def _why_unusable(self, gpu: Gpu) -> str:
+        if gpu.cordoned:
+            return "cordoned"
         if not is_healthy(gpu):
             return "held or unhealthy"
         if not is_wanted(gpu, self._spec.placement):

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from infctl.domain.group.state import Phase
-from infctl.domain.operations.planner.cluster import DrainedBy, Group
+from infctl.domain.operations.planner.cluster import DrainedBy, Gpu, Group
 from infctl.domain.operations.planner.inventory import Inventory, is_held
 from infctl.domain.operations.planner.nodes import Nodes
 from infctl.domain.operations.planner.placement import is_wanted, matches
@@ -104,8 +104,12 @@ def _find_trouble(group: Group, spec: RoleSpec | None, context: Context, *, is_c
     for node in hosts:
         if node.drained:
             return f"node/{node.name} is drained", True
+    cordoned_gpus = _find_cordoned_gpus(group, context.inventory)
+    for address, gpu in cordoned_gpus.items():
+        if gpu.drained:
+            return f"{address} is drained", True
     if group.drained_by is DrainedBy.NODE:
-        return "its node is drained", True
+        return "its node or GPU is drained", True
     for node in hosts:
         if not node.alive:
             return f"the daemon of node/{node.name} is down", not group.ready and node.name in context.nodes.overdue
@@ -129,7 +133,20 @@ def _find_trouble(group: Group, spec: RoleSpec | None, context: Context, *, is_c
         if occupied := next((gpu.occupied for gpu in gpus if gpu.occupied), ""):
             due = context.timers.age("occupied", group.name) >= HELD_AFTER
             return f"a GPU of node/{node.name} is occupied: {occupied}", due
-        if node.cordoned and group.phase == Phase.IDLE and not group.drained_by:
+        cordoned = f"node/{node.name}" if node.cordoned else next(iter(cordoned_gpus), "")
+        if cordoned and group.phase == Phase.IDLE and not group.drained_by:
             due = context.timers.age("cordoned", group.name) >= HELD_AFTER
-            return f"node/{node.name} was cordoned before it started", due
+            return f"{cordoned} was cordoned before it started", due
     return "", False
+
+
+def _find_cordoned_gpus(group: Group, inventory: Inventory) -> dict[str, Gpu]:
+    """Return the group's cordoned GPUs, by address."""
+    if not inventory.has_gpu_cordons:
+        return {}
+    return {
+        f"gpu/{host.node}/{gpu.index}": gpu
+        for host in group.hosts
+        for gpu in inventory.resolve_gpus(inventory.nodes[host.node], host.gpus)
+        if gpu.cordoned
+    }
