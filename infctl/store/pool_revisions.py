@@ -40,11 +40,18 @@ def pool_for_revision(pool: PoolSpec, status: PoolStatus | None, revision_hash: 
 def record_settings(
     history: Sequence[PoolRevision], pool: PoolSpec, stored: PoolStatus | None, served_models: Iterable[str]
 ) -> list[PoolRevision]:
-    """Return a planned history with each revision's settings. `served_models` are those of the endpoints."""
+    """Return a planned history with each revision's settings and note. `served_models` are those of the endpoints."""
     known = stored_settings(stored) | {template_hash(pool): settings_of(pool)}
     models = {pool.model, *served_models}
+    notes = {revision.number: revision.change_note for revision in stored.history} if stored else {}
+    if history and pool.change_note and pool.change_note.template_hash == history[0].template_hash:
+        notes[history[0].number] = pool.change_note
     return [
-        replace(revision, settings=known.get(revision.template_hash) or _recover_settings(revision, pool, models))
+        replace(
+            revision,
+            settings=known.get(revision.template_hash) or _recover_settings(revision, pool, models),
+            change_note=notes.get(revision.number),
+        )
         for revision in history
     ]
 

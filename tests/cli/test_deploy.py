@@ -1,6 +1,8 @@
 """`infctl deploy` in the cluster of `infctl serve`."""
 
+import json
 import shlex
+import time
 
 import httpx
 import pytest
@@ -30,3 +32,14 @@ def test_a_second_model_ends_the_acceptance_of_any_name(tmp_path):
         spec = yaml.safe_load(home.infctl("deploy", "coder", "--engine", "sim", "--min", "2", "--dry-run"))["spec"]
         assert "contextLength" not in spec["template"]
         assert (spec["autoscale"]["maxReplicas"], spec["autoscale"]["scaleDownSeconds"]) == (2, 3600)
+
+        secret = '{"password": "hunter2"}'
+        home.infctl("deploy", "pool/coder", "--model-loader-extra-config", secret, "-m", "try a loader", "--detach")
+        deadline = time.monotonic() + 60
+        while "try a loader" not in (history := home.infctl("rollout", "history", "pool/coder")):
+            assert time.monotonic() < deadline, history
+        assert "   --model-loader-extra-config: unset -> (left out); reason: try a loader" in history
+        document = home.infctl("rollout", "history", "pool/coder", "-o", "json")
+        newest = json.loads(document)["items"][-1]
+        assert newest["actor"] in history and newest["roles"]["unified"]["template"]["contextLength"] == 2048
+        assert "hunter2" not in document

@@ -17,7 +17,7 @@ from infctl.store.keys import Keys
 from infctl.store.records.controller import PoolStatus, RoleStatus
 from infctl.store.records.intents import Hold
 from infctl.store.spec_hash import template_hash
-from tests.cli.rollout_cluster import TEMPLATED, RolloutCluster, version
+from tests.cli.rollout_cluster import TEMPLATED, RolloutCluster, revision, version
 from tests.cli.schemas import shipped
 from tests.cli.stored_specs import GROUP, POOL
 from tests.support.store.etcd import store_on
@@ -119,7 +119,7 @@ def test_undo_goes_to_the_last_good_template_and_keeps_the_count(cluster: Rollou
     cluster("rollout pause pool/p")
     cluster("scale pool/p --replicas 5 --detach")
     assert "template.maxRunning: 3 -> 2" in cluster("rollout undo pool/p --yes --detach")[2]
-    assert cluster.spec == version(2, replicas=5) and not cluster.control.paused
+    assert replace(cluster.spec, change_note=None) == version(2, replicas=5) and not cluster.control.paused
     cluster.report()
     assert cluster("rollout undo pool/p --to-revision 9")[0] == 5
     assert "already has" in cluster("rollout undo pool/p --to-revision 2 --detach")[1]
@@ -152,6 +152,23 @@ def test_history_shows_what_each_revision_changed(cluster: RolloutCluster) -> No
         (3, "reverted", False, ["template.maxRunning"]),
     ]
     assert cluster("rollout history pool/p")[1].splitlines()[2].startswith("2 (current)   complete")
+    assert "template.maxRunning: 1 -> 2" in cluster("rollout history pool/p")[1]
+
+
+def test_a_change_notes_its_values_and_reason_without_secrets(cluster: RolloutCluster, tmp_path: Any) -> None:
+    file = tmp_path / "f.yaml"
+    flags = "[--page-size, '16', --download-dir, 'https://amy:hunter2@host/x', --watermark-key, hunter2]"
+    file.write_text(TEMPLATED.replace("maxQueued: 8", f"maxQueued: 8, env: {{A: hunter2}}, engineArgs: {flags}"))
+    assert cluster(f"apply -f {file} -m pages")[0] == cluster("scale pool/p --replicas 4 -m busy --detach")[0] == 0
+    note = cluster.spec.change_note
+    assert note and note.actor and note.reason == "pages" and "hunter2" not in repr(note)
+    assert {"--page-size: unset -> 16", "template.env.A: unset -> (left out)"} <= set(map(str, note.values))
+
+    newest = replace(revision(3), roles=cluster.spec.roles, change_note=note)
+    cluster.report(history=[newest, revision(2)])
+    for command in ("history pool/p", "history pool/p -o yaml", "undo pool/p --to-revision 2 --dry-run"):
+        output = "".join(cluster(f"rollout {command}")[1:])
+        assert "--page-size" in output and "hunter2" not in output
 
 
 def test_apply_keeps_a_restart_and_protects_replicas(cluster: RolloutCluster, tmp_path: Any) -> None:

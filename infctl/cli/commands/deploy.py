@@ -1,5 +1,6 @@
 """`infctl deploy`: run a model in the current cluster, from an SGLang command line."""
 
+import os
 from typing import Annotated, Any
 
 import typer
@@ -33,8 +34,10 @@ from infctl.view.state.outages import serving_gateways
 HELP = """Create or change a model's pool in the current cluster, and wait until it serves.
 
 MODEL is a Hugging Face ID, or a folder on the nodes. The flags of `python -m sglang.launch_server` can follow, and
-replace those that the pool had. With --min 0 the pool gives up its GPUs while idle, and a request wakes it. Exit code
-4: the wait timed out, but the controller goes on starting the pool.
+replace those that the pool had. With pool/NAME in place of MODEL, only the flags that you give or --unset change.
+
+With --min 0 the pool gives up its GPUs while idle, and a request wakes it. Exit code 4: the wait timed out, but the
+controller goes on starting the pool.
 
 Without --python or --image, a new pool runs the same SGLang as another pool. The first pool runs the one that
 `infctl cluster init --install-sglang` installed on each node.
@@ -43,9 +46,12 @@ Without --python or --image, a new pool runs the same SGLang as another pool. Th
 Examples:
   infctl deploy Qwen/Qwen3-8B --replicas 2
   infctl deploy Qwen/Qwen3-32B --tp 2 --min 0 --idle 10m
+  infctl deploy pool/qwen3-8b --chunked-prefill-size 4096 -m "smaller chunks"
+  infctl deploy pool/qwen3-8b --unset chunked-prefill-size
   infctl deploy /models/r1 --tp 16 --nnodes 2 --python /opt/sglang/bin/python
   infctl deploy Qwen/Qwen3-8B --dry-run > pool.yaml
 """
+_LAUNCHER = "sglang.launch_server"
 
 
 def command() -> Any:
@@ -56,10 +62,15 @@ def command() -> Any:
 
 def deploy(
     cluster_flags: ClusterFlags,
-    words: Annotated[list[str] | None, typer.Argument(metavar="MODEL [SGLANG FLAGS]...", show_default=False)] = None,
+    words: Annotated[
+        list[str] | None, typer.Argument(metavar="MODEL|pool/NAME [SGLANG FLAGS]...", show_default=False)
+    ] = None,
     name: Annotated[
         str, typer.Option("--name", metavar="NAME", help="Name of the pool. Default: derived from the model's.")
     ] = "",
+    unset: Annotated[
+        list[str] | None, typer.Option("--unset", metavar="FLAG", help="With pool/NAME: remove this flag of SGLang.")
+    ] = None,
     replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=1, help="Number of groups.")] = None,
     minimum: Annotated[
         int | None, typer.Option("--min", metavar="N", min=0, help="Autoscale, with at least this many groups.")
@@ -115,7 +126,9 @@ def deploy(
         bool, typer.Option("--dry-run", help="Change nothing; print the pool as YAML for `infctl apply`.")
     ] = False,
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, recorded in the audit log.")] = "",
+    reasons: Annotated[
+        list[str] | None, typer.Option("-m", "--reason", metavar="TEXT", help="Reason, recorded in the audit log.")
+    ] = None,
     yes: Yes = False,
 ) -> None:
     check_output(output or "yaml", "yaml")
@@ -126,7 +139,19 @@ def deploy(
     if mounts and not image:
         raise UsageError("--mount needs --image")
     seconds = parse_duration(timeout, "--timeout")
-    arguments = read_arguments(words or (), spans_hosts=True)
+    words = list(words or ())
+    reasons = list(reasons or ())
+    if _LAUNCHER in reasons:  # SGLang's whole command line was pasted
+        reasons.remove(_LAUNCHER)
+        words[1:1] = ["-m", _LAUNCHER]
+    reason = reasons[-1] if reasons else ""
+    names_pool = bool(words) and words[0].startswith("pool/") and not os.path.isdir(words[0])
+    pool_name = words.pop(0).removeprefix("pool/") if names_pool else ""
+    if unset and not pool_name:
+        raise UsageError("--unset needs pool/NAME in place of the model", hint="infctl get pools")
+    if name and pool_name:
+        raise UsageError("--name cannot be combined with pool/NAME")
+    arguments = read_arguments(words, spans_hosts=True)
     notes = check_flags(arguments)
     options = DeployOptions(
         name=name,
@@ -145,6 +170,8 @@ def deploy(
         kv_in_memory=kv_in_memory,
         warm_up=warm_up,
         standby=standby,
+        pool=pool_name,
+        unset=unset or (),
     )
     cluster_target = cluster_flags.resolve()
 
@@ -161,7 +188,8 @@ def deploy(
                 return print_yaml(deployment.document)
             flags = ConfirmFlags(reason, yes)
             confirm_change("Deploy it?", Risk.LOW, cluster_target.cluster, flags, cluster_target, ask_reason=False)
-            (applied,) = [result async for result in apply_specs(store, keys, specs, reason=reason)]
+            based_on = snapshot.pool_revisions.get(pool_name)
+            (applied,) = [result async for result in apply_specs(store, keys, specs, reason=reason, based_on=based_on)]
         io.out(io.printable(f"{applied.address} {applied.outcome}{format_changes(applied)}"))
         io.flush()
         async with open_pool(applied.address, "text", cluster_flags) as pool:

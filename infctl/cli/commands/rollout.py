@@ -31,6 +31,7 @@ from infctl.cli.progress import parse_duration
 from infctl.cli.runner import run_async
 from infctl.cli.tree import Entry, LazyGroup, leaf
 from infctl.client.ops import pool_changes
+from infctl.client.ops.change_note import split_change
 from infctl.client.ops.diff import changes
 from infctl.client.ops.pool_changes import pause, promote, resume
 from infctl.client.query.revisions import revisions
@@ -51,7 +52,9 @@ Examples:
   infctl rollout status pool/llama --no-wait -o json
 """
 
-HISTORY = """List a pool's recent revisions, what changed in each, and how its rollout ended.
+HISTORY = """List a pool's recent revisions, who changed which values and why, and how each rollout ended.
+
+Secrets in flags and all values of `env` are left out.
 
 \b
 Examples:
@@ -203,7 +206,8 @@ def undo(
             change = pool_changes.undo(pool.snapshot, pool.name, revision or 0)
             if change.spec:
                 for field_change in changes(pool.pool, change.spec):
-                    io.err(io.printable(f"{field_change.field}: {field_change.before} -> {field_change.after}"))
+                    for value in split_change(field_change):
+                        io.err(io.printable(str(value)))
             question = f"{pool.address} will be {change.outcome}. Continue?"
             await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)
             if wait and not dry_run:

@@ -12,6 +12,7 @@ from enum import StrEnum
 import msgspec
 
 from infctl.client.ops.audited_write import audited_write, operator_event
+from infctl.client.ops.change_note import with_change_note
 from infctl.client.ops.diff import FieldChange, changes, unified
 from infctl.client.ops.specs import Spec, address, key_of
 from infctl.client.ops.uncertain_write import uncertain_write
@@ -51,16 +52,25 @@ class ApplyResult:
 
 
 async def apply_specs(
-    store: Store, keys: Keys, specs: Sequence[Spec], *, reason: str = "", dry_run: bool = False
+    store: Store,
+    keys: Keys,
+    specs: Sequence[Spec],
+    *,
+    reason: str = "",
+    dry_run: bool = False,
+    based_on: int | None = None,
 ) -> AsyncIterator[ApplyResult]:
-    """Write each changed spec and yield each result. Raises NotFound for a missing pool, or Conflict."""
+    """Write each changed spec and yield each result. Raises NotFound for a missing pool, or Conflict.
+
+    `based_on` is the mod revision of a stored spec that was edited, so that a change made since is not overwritten.
+    """
     await _check_pools(store, keys, specs)
     for spec in specs:
         if isinstance(spec, GroupSpec):
             with contextlib.suppress(BadRecord):
                 _keep_stored(spec, _decode_spec(spec, await store.get(key_of(keys, spec))))
     for spec in specs:
-        yield await _apply(store, keys, spec, reason, dry_run)
+        yield await _apply(store, keys, spec, reason, dry_run, based_on)
 
 
 async def forecast_apply(store: Store, keys: Keys, specs: Sequence[Spec]) -> list[str]:
@@ -84,10 +94,12 @@ async def _check_pools(store: Store, keys: Keys, specs: Sequence[Spec]) -> None:
             known_pools.add(spec.pool)
 
 
-async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: bool) -> ApplyResult:
+async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: bool, based_on: int | None) -> ApplyResult:
     key = key_of(keys, spec)
     for _ in range(_TRIES):
         kv = await store.get(key)
+        if based_on is not None and based_on != (kv.mod_revision if kv else 0):
+            break
         try:
             stored = _decode_spec(spec, kv)
             spec = _fill_canary_prompt(_keep_stored(spec, stored), stored)
@@ -98,6 +110,9 @@ async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: boo
             applied = replace(_predict_result(spec, None), outcome=ApplyOutcome.CONFIGURED, unreadable=error.message)
         if dry_run or applied.outcome is ApplyOutcome.UNCHANGED:
             return applied
+        if isinstance(spec, PoolSpec):
+            before = stored.record if stored else None
+            spec = with_change_note(before if isinstance(before, PoolSpec) else None, spec, reason)
         value = stored.encode(spec) if stored is not None else encode(spec)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
         hosts = notify_hosts(keys, spec) if isinstance(spec, GroupSpec) else []
@@ -119,7 +134,7 @@ def _keep_stored(spec: Spec, stored: Stored[Spec] | None) -> Spec:
     """Fill in the fields that no document has. Raises Conflict for a group that the controller made."""
     before = stored.record if stored else None
     if isinstance(spec, PoolSpec) and isinstance(before, PoolSpec):
-        return msgspec.structs.replace(spec, restarted_at=before.restarted_at)
+        return msgspec.structs.replace(spec, restarted_at=before.restarted_at, change_note=before.change_note)
     if not isinstance(spec, GroupSpec):
         return spec
     if isinstance(before, GroupSpec) and before.template_hash:

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from infctl.client.ops.audited_write import audited_write, operator_event
+from infctl.client.ops.change_note import with_change_note
 from infctl.client.ops.diff import canonical, changes
 from infctl.client.ops.specs import with_launch_wait
 from infctl.client.ops.uncertain_write import uncertain_write
@@ -228,7 +229,8 @@ async def write_change(
     compares = [Compare.unchanged(keys.pool_spec(name), snapshot.pool_revisions[name])]
     ops: list[Op] = []
     if change.spec and (kv := await store.get(keys.pool_spec(name))):
-        ops.append(Put(kv.key, decode_stored(PoolSpec, kv.value).encode(change.spec)))
+        spec = with_change_note(snapshot.pools[name], change.spec, reason)
+        ops.append(Put(kv.key, decode_stored(PoolSpec, kv.value).encode(spec)))
     if change.control:
         key = keys.pool_rollout(name)
         kv = await store.get(key)

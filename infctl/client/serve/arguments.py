@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from infctl.client.serve.own_flags import refuse_own_flag
 from infctl.config.validation.yaml_source import fail, parse, read_file
 from infctl.domain.engine.flags import (
     TOKENIZER_PATH,
@@ -148,7 +149,8 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
         name, equals, value = word.partition("=")
         if instead := _MISTAKES.get(flag_name(word)):
             raise UsageError(f"neither infctl nor SGLang has the flag {name}", hint=f"use {instead}")
-        flag = _taken_over(word)
+        refuse_own_flag(word)
+        flag = taken_over(word)
         if not flag:
             in_values = in_values or word.startswith("-")
             (rest if in_values else models).append(word)
@@ -169,7 +171,7 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     return taken, rest
 
 
-def _taken_over(word: str) -> str:
+def taken_over(word: str) -> str:
     """Return the full name of a flag that infctl takes over, else "". Raises UsageError if it is ambiguous."""
     flags = sorted({_ALIASES.get(flag, flag) for flag in meanings(word)})
     if len(flags) > 1:
@@ -185,7 +187,7 @@ def _from_file(path: Path) -> Iterator[str]:
             fail([document.problem((), "expected a mapping of SGLang's flags to their values")])
         for key, value in document.data.items():
             flag = f"--{key.replace('_', '-')}"
-            full_name = _taken_over(flag) or flag
+            full_name = taken_over(flag) or flag
             spelling = document.spellings.get((key,))
             if full_name in _KEYS and not (spelling or (isinstance(value, str) and value.strip())):
                 fail([document.problem((key,), "expected a key", "to serve without one, remove the line")])

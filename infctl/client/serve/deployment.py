@@ -1,6 +1,7 @@
 """Turns the command line of `infctl deploy` into a pool for a running cluster.
 
-Invariant: SGLang's flags replace those of the pool's template; any other setting changes only if its option is given.
+Invariants: after a model, SGLang's flags replace those of the pool's template; after `pool/NAME` the others stay. Any
+other setting changes only if its option is given.
 """
 
 import os
@@ -15,12 +16,14 @@ from infctl.client.local.processes import boot_id
 from infctl.client.ops.diff import canonical
 from infctl.client.serve import plan
 from infctl.client.serve.arguments import SglangArguments
+from infctl.client.serve.flag_edits import edit_flags
 from infctl.client.serve.image import add_image
 from infctl.config.node_defaults import SGLANG_PYTHON
-from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.flags import split_flags, value_of
 from infctl.domain.errors import ConfigError, Conflict, UsageError
 from infctl.domain.ids import check_name
 from infctl.store.records.cluster import GroupSpec, PoolSpec
+from infctl.view.state.rollout import pool_named
 from infctl.view.state.snapshot import Snapshot
 
 _MAX_NAME = 48  # leaves room for the suffixes of its groups
@@ -61,6 +64,8 @@ class DeployOptions:
     kv_in_memory: bool = False
     warm_up: bool | None
     standby: bool | None
+    pool: str = ""  # named in place of a model
+    unset: Sequence[str] = ()
 
 
 def check_flags(arguments: SglangArguments) -> list[str]:
@@ -74,7 +79,7 @@ def check_flags(arguments: SglangArguments) -> list[str]:
 
 
 class Deployment:
-    """`document` is the pool as `infctl apply` takes it. Raises UsageError, ConfigError or Conflict.
+    """`document` is the pool as `infctl apply` takes it. Raises UsageError, ConfigError, NotFound or Conflict.
 
     `has_control_hosts`: the cluster is from `infctl cluster init`, so its hosts may have infctl's own SGLang.
     """
@@ -90,23 +95,32 @@ class Deployment:
         self.notes: list[str] = []
         templates = [role.template for _, pool in sorted(snapshot.pools.items()) for role in pool.roles.values()]
         self._others = [*templates, *snapshot.groups.values()]
-        simulated = [spec.model_path for spec in self._others if spec.engine == Engine.SIM]
-        model, path = plan.read_model(
-            arguments, options.engine or Engine.SGLANG, next(iter(simulated), ""), may_be_elsewhere=True
-        )
-        name = check_name(options.name.removeprefix("pool/"), "--name") if options.name else self._choose_name(model)
+        if options.pool:
+            pool = pool_named(snapshot, options.pool)
+            name = pool.name
+            model = arguments.text("--served-model-name") or pool.model
+            path = self._read_model()[1] if arguments.text("--model-path") else ""
+        else:
+            model, path = self._read_model()
+            name = check_name(options.name.removeprefix("pool/"), "--name") if options.name else ""
+            name = name or self._choose_name(model)
         self._existing = snapshot.pools.get(name)
         self.document = _read_pool(self._existing) if self._existing else _make_pool(name)
         self._spec = self.document["spec"]
         self._spec["model"] = model
         self._template = self._spec["template"]
-        self._template["modelPath"] = path
+        self._template["modelPath"] = path or self._template["modelPath"]
         self._set_size()
         self._set_engine()
         if options.kv_store is not None:
             plan.add_kv_store(self.document, options.kv_store, dry_run=True)
         if options.kv_in_memory:
             plan.add_kv_memory(self.document)
+
+    def _read_model(self) -> tuple[str, str]:
+        simulated = (spec.model_path for spec in self._others if spec.engine == Engine.SIM)
+        engine = self._options.engine or Engine.SGLANG
+        return plan.read_model(self._arguments, engine, next(simulated, ""), may_be_elsewhere=True)
 
     def _choose_name(self, model: str) -> str:
         pools = self._snapshot.pools
@@ -158,6 +172,26 @@ class Deployment:
             template |= {"engine": options.engine.value, "python": ""}
         is_simulated = template["engine"] == Engine.SIM
         neighbour = next((spec for spec in self._others if spec.engine == template["engine"]), None)
+        if options.pool:
+            self.notes += edit_flags(template, self._arguments, options.unset)
+        else:
+            self._replace_flags(neighbour)
+        is_cpu = value_of(template["engineArgs"], "--device") == "cpu"
+        self._set_interpreter(neighbour, is_cpu=is_cpu)
+        if options.warm_up is not None:
+            template["health"] |= {"warmup": options.warm_up, "warmupServed": not options.warm_up}
+        if options.standby is not None:
+            template["standby"] = options.standby
+        placement = self._spec.setdefault("placement", {"useGpus": not (is_cpu or is_simulated)})
+        hosts = placement["hostsPerGroup"] if options.pool else 1
+        placement["hostsPerGroup"] = self._arguments.number("--nnodes", hosts, most=64)
+        if options.gpus:
+            placement |= {"useGpus": True, "gpus": list(options.gpus)}
+        if options.selector:
+            placement["nodeSelector"] = dict(options.selector)
+
+    def _replace_flags(self, neighbour: GroupSpec | None) -> None:
+        template = self._template
         has_gpus = any(status.gpus for status in self._snapshot.node_status.values())
         env = template["env"] | self._read_environment()
         device = value_of(self._arguments.rest, "--device")
@@ -166,20 +200,13 @@ class Deployment:
         if is_cpu:
             inherited = {name: value for name, value in usual_env.items() if name == "TORCHDYNAMO_DISABLE"}
             env = plan.CPU_ENV | inherited | env
+        old_flags = split_flags(template.get("engineArgs", ()))
         for key in _FROM_FLAGS:
             template.pop(key, None)
         template |= plan.read_sizes(self._arguments, cpu=is_cpu, shares_memory=True) | {"env": env}
-        self._set_interpreter(neighbour, is_cpu=is_cpu)
-        if options.warm_up is not None:
-            template["health"] |= {"warmup": options.warm_up, "warmupServed": not options.warm_up}
-        if options.standby is not None:
-            template["standby"] = options.standby
-        placement = self._spec.setdefault("placement", {"useGpus": not (is_cpu or is_simulated)})
-        placement["hostsPerGroup"] = self._arguments.number("--nnodes", 1, most=64)
-        if options.gpus:
-            placement |= {"useGpus": True, "gpus": list(options.gpus)}
-        if options.selector:
-            placement["nodeSelector"] = dict(options.selector)
+        if removed := sorted(old_flags.keys() - split_flags(template["engineArgs"]).keys()):
+            address = f"pool/{self.document['metadata']['name']}"
+            self.notes.append(f"this removes {', '.join(removed)}; infctl deploy {address} FLAGS keeps other flags")
 
     def _read_environment(self) -> dict[str, str]:
         """Paths of this machine mean nothing on others, and the daemons have their own settings for the hub."""

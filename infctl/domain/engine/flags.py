@@ -171,6 +171,23 @@ def without(arguments: Sequence[str], flags: Sequence[str]) -> list[str]:
     return remaining
 
 
+def split_flags(arguments: Sequence[str]) -> dict[str, list[str]]:
+    """Return the words of each flag, by its name. As in the engine, its last occurrence wins."""
+    flags: dict[str, list[str]] = {}
+    name = ""
+    for argument in arguments:
+        if argument.startswith("--"):
+            name = flag_name(argument)
+            flags[name] = []
+        flags.setdefault(name, []).append(argument)
+    return flags
+
+
+def values_in(words: Sequence[str] | None) -> list[str] | None:
+    """Return the values among the words of one flag, or None for a flag that is absent."""
+    return None if words is None else [*words[0].split("=", 1)[1:], *words[1:]]
+
+
 def preferred_sampling(arguments: Sequence[str]) -> dict[str, Any] | None:
     """Return the value of `--preferred-sampling-params`, or None if gateways could not use it."""
     text = value_of(arguments, PREFERRED_SAMPLING)

@@ -8,6 +8,7 @@ from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy, may_sleep
 from infctl.domain.routing.cache.turns import CACHE_WAIT_SECONDS
 from infctl.store.codec import Record
+from infctl.store.records.change_note import ChangeNote
 from infctl.store.records.gpus import FindingRecord, GpuCordon, GpuRecord
 from infctl.store.records.images import ImageSpec, PullStatus
 from infctl.store.records.kv_store import KvStore
@@ -100,6 +101,7 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     rollout: RolloutPolicy = msgspec.field(default_factory=RolloutPolicy)
     restarted_at: str = ""  # set by `infctl rollout restart`; `apply` keeps it
     kv_store: KvStore | None = None
+    change_note: ChangeNote | None = None
 
     @property
     def may_sleep(self) -> bool:

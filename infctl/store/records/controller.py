@@ -4,6 +4,7 @@ import msgspec
 
 from infctl.domain.operations.planner.spec import HostFailure, Move, Sleep
 from infctl.store.codec import Record
+from infctl.store.records.change_note import ChangeNote
 from infctl.store.records.cluster import RoleSpec
 from infctl.store.records.kv_store import KvStore
 
@@ -85,6 +86,7 @@ class PoolRevision(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     message: str = ""
     at: str = ""
+    change_note: ChangeNote | None = None
 
 
 class PoolStatus(Record, frozen=True, kw_only=True):

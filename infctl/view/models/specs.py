@@ -22,7 +22,7 @@ from infctl.view.models.base import View
 # the fields that a document has under another path than their name; None: under no key of its `spec`
 _PATHS: dict[type, dict[str, str | None]] = {
     PoolSpec: {
-        **dict.fromkeys(("v", "name", "roles", "restarted_at")),
+        **dict.fromkeys(("v", "name", "roles", "restarted_at", "change_note")),
         "launch_wait": "launch_wait_seconds",
         "cache_wait": "cache_wait_seconds",
         "disruptions": "budgets.disruptions",
