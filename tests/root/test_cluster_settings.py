@@ -144,3 +144,12 @@ def test_a_new_cluster_on_the_same_host_logs_her_in_again(site):
     assert not site.run(CONTROL, "ls /etc/infctl")
     site.as_amy(CONTROL, INIT.replace("sudo", "sudo -E") + "; infctl cluster status; sudo infctl cluster status")
     assert not site.run(CONTROL, "find /home/amy/.config ! -user amy")
+
+
+def test_a_purge_leaves_only_the_models(site):
+    site.run(WORKER, "touch /var/cache/infctl/huggingface/model")
+    output = site.as_amy(WORKER, f"sudo infctl cluster leave --purge --force --confirm {WORKER}")
+    assert "kept /var/cache/infctl/huggingface" in output and "Traceback" not in output
+    folders = "/etc /opt /run /usr/local/bin /var/lib /var/cache"
+    left = site.run(WORKER, f"find {folders} -maxdepth 3 -name 'infctl*' ! -name '*.lock' ! -path '/run/systemd/*'")
+    assert left.split() == ["/var/cache/infctl"]

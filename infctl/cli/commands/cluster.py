@@ -1,5 +1,6 @@
 """`infctl cluster`: set up hosts under systemd, and keep the cluster alive."""
 
+import asyncio
 import signal
 import sys
 from collections.abc import Awaitable, Callable
@@ -22,7 +23,7 @@ from infctl.cli.runner import run_async
 from infctl.cli.token_input import Control, TokenArgument, TokenFile, read_token
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.client.diagnose.cluster_status import read_status
-from infctl.client.hosts import setup, sglang
+from infctl.client.hosts import purge, setup, sglang
 from infctl.client.hosts.agent import Agent
 from infctl.client.hosts.leave import leave as leave_cluster
 from infctl.client.hosts.leave import plan_leave
@@ -38,6 +39,7 @@ from infctl.client.hosts.state import (
 from infctl.client.hosts.tokens import parse_token
 from infctl.client.hosts.upgrade import upgrade as upgrade_host
 from infctl.config.host_address import in_url
+from infctl.config.node_defaults import default_node_name
 from infctl.domain.errors import Conflict, StoreUnavailable
 from infctl.domain.ids import check_name
 
@@ -87,9 +89,13 @@ etcd data. Models stay, and so does the folder of snapshots, with the CA's key t
 
 On the last control host, it takes a snapshot and ends the cluster. That is refused while the cluster has other hosts.
 
+With --purge it also deletes the copies of infctl and SGLang that init or join has installed, and lists what stays. That
+works on a host that has left earlier, too.
+
 \b
 Examples:
   infctl cluster leave --confirm gpu-3
+  infctl cluster leave --purge --confirm gpu-3
 """
 AGENT = """Run the service that renews certificates and applies settings.
 
@@ -235,16 +241,34 @@ def leave(
         bool,
         typer.Option("--force", help="Leave even if the cluster still needs this host, or cannot be reached."),
     ] = False,
+    purges: Annotated[
+        bool, typer.Option("--purge", help="Also delete the programs that init or join has installed.")
+    ] = False,
     dry_run: DryRun = False,
 ) -> None:
-    state = require_state()
-    warn_downtime(run_async(plan_leave(state, force=force)))
-    consequence = "" if state.other_controls else " This ends the cluster."
+    require_root()
+    state = read_state() if purges else require_state()
+    if state:
+        warn_downtime(run_async(plan_leave(state, force=force)))
+    else:
+        purge.check_unused()
+    consequence = " This ends the cluster." if state and not state.other_controls else ""
+    for path in purge.list_installed() if purges else ():
+        io.err(io.printable(f"--purge deletes {path}"))
     if dry_run:
-        return io.out(f"would stop the engines of {state.name} and delete its data.{consequence}")
-    confirm_on_host(f"Stop this host's engines and delete its data?{consequence}", state.name, confirm)
-    change_host(lambda: leave_cluster(state, print_progress, force=force))
-    io.out(f"{state.name} has left the cluster")
+        if state:
+            io.out(f"would stop the engines of {state.name} and delete its data.{consequence}")
+        return
+    if state:
+        confirm_on_host(f"Stop this host's engines and delete its data?{consequence}", state.name, confirm)
+        change_host(lambda: leave_cluster(state, print_progress, force=force))
+        io.out(f"{state.name} has left the cluster")
+    else:
+        confirm_on_host("Delete these programs?", default_node_name(), confirm)
+    if purges:
+        for path in change_host(lambda: asyncio.to_thread(purge.purge)):
+            io.out(io.printable(f"kept {path}"))
+        io.out("the programs that infctl has installed are removed")
 
 
 def agent() -> None:

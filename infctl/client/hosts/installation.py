@@ -1,7 +1,8 @@
 """Finds or makes an installation that the services may run: root's own, and readable by their users.
 
 An installation in a home is copied into a virtual environment under /opt/infctl, without a download. Invariants: a copy
-is never changed or deleted, because running gateways and engines import from it; it counts only once it has its mark.
+stays unchanged until the host is purged, because running gateways and engines import from it; it counts only once it
+has its mark.
 """
 
 import asyncio
@@ -50,6 +51,10 @@ def needs_copy(*, force: bool) -> bool:
     return not force and not all(map(is_shared, paths))
 
 
+def is_complete(folder: Path) -> bool:
+    return (folder / _MARK).exists()
+
+
 async def provide(on_progress: Callable[[str], None], *, force: bool) -> Path:
     """Return the interpreter for the services. With `force` it is this one. Raises InfctlError or OSError."""
     if not needs_copy(force=force):
@@ -57,7 +62,7 @@ async def provide(on_progress: Callable[[str], None], *, force: bool) -> Path:
     files = await asyncio.to_thread(_list_files)
     folder = COPIES / f"{__version__}-{await asyncio.to_thread(_digest, files)}"
     python = folder / "bin/python"
-    if not (folder / _MARK).exists():
+    if not is_complete(folder):
         on_progress(f"copying this installation to {folder}, where the services can read it")
         shutil.rmtree(folder, ignore_errors=True)
         await units.run(await asyncio.to_thread(_provide_base, folder), "-I", "-m", "venv", "--without-pip", folder)
