@@ -22,7 +22,7 @@ def targets_of(words: Sequence[str], *kinds: str) -> list[str]:
 
 
 async def select_targets(store: Store, keys: Keys, targets: list[str], labels: str) -> list[str]:
-    """Return `targets` with the GPUs' full names, or the nodes that match `labels`.
+    """Return `targets` with each GPU as gpu/NODE/PCI, or the nodes that match `labels`.
 
     Raises NotFound, or UsageError unless exactly one is set.
     """
@@ -30,7 +30,7 @@ async def select_targets(store: Store, keys: Keys, targets: list[str], labels: s
         raise UsageError("name a target or pass -l KEY=VALUE" + (", not both" if labels else ""))
     if any(target.startswith("gpu/") for target in targets):
         snapshot = await read_prefixes(store, keys, ("nodes",))
-        targets = [f"gpu/{find_gpu(snapshot, t).name}" if t.startswith("gpu/") else t for t in targets]
+        targets = [find_gpu(snapshot, t).slot if t.startswith("gpu/") else t for t in targets]
     if targets:
         return list(dict.fromkeys(targets))
     nodes = nodes_with(await read_prefixes(store, keys, ("nodes",)), labels_of(labels))

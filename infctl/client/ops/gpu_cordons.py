@@ -1,4 +1,4 @@
-"""Cordons, drains and undrains single GPUs.
+"""Cordons, drains and undrains single GPUs. Their targets have the form gpu/NODE/PCI.
 
 Invariants: the cordon is written before the GPU's groups are listed, so the controller adds none that a drain misses;
 the groups' owners drain them, as for a node; a group is drained for only one target of a command.
@@ -18,7 +18,7 @@ from infctl.ports.store import Store
 from infctl.store.keys import Keys
 from infctl.store.records.cluster import NodeSpec
 from infctl.store.records.gpus import GpuCordon
-from infctl.view.state.gpus import Gpu, find_gpu
+from infctl.view.state.gpus import find_gpu
 from infctl.view.state.intents import open_intents
 from infctl.view.state.snapshot import Snapshot
 
@@ -52,7 +52,7 @@ async def set_gpu_cordon(
         return replace(spec, gpu_cordons=[*others, cordon] if cordoned else others)
 
     before = await write_cordon(store, keys, gpu.node, target, change, cordoned=cordoned, reason=reason)
-    return CordonResult((before.find_cordon(record.pci) is not None) != cordoned, bool(_list_held(snapshot, gpu)))
+    return CordonResult((before.find_cordon(record.pci) is not None) != cordoned, bool(_list_held(snapshot, target)))
 
 
 async def prepare_gpu_drains(
@@ -70,7 +70,6 @@ async def prepare_gpu_drains(
     for target in gpu_targets:
         if specs := [snapshot.groups[group] for group in groups_of(snapshot, target) if group not in covered]:
             parameters[target] = {
-                "by": find_gpu(snapshot, target).slot,
                 "groups": {spec.name: spec.created_at for spec in specs},
                 "owners": sorted({spec.node for spec in specs}),
             }
@@ -81,17 +80,16 @@ async def prepare_gpu_drains(
 async def undrain_gpu(store: Store, keys: Keys, target: str, reason: str) -> WrittenIntent | str:
     """Uncordon the GPU. Return the intent that starts its groups again, or the outcome if none is needed."""
     result = await set_gpu_cordon(store, keys, target, cordoned=False, reason=reason)
-    snapshot = await read_prefixes(store, keys, ("nodes", "groups", "intents"))
-    gpu = find_gpu(snapshot, target)
-    owners = {snapshot.groups[group].node for group in _list_held(snapshot, gpu)}
+    snapshot = await read_prefixes(store, keys, ("groups", "intents"))
+    owners = {snapshot.groups[group].node for group in _list_held(snapshot, target)}
     for intent, _ in open_intents(snapshot, target):
         if intent.kind == IntentKind.DRAIN:
             owners.update(intent.executors)
     if not owners:
         return "undrained" if result.changed else "is not drained"
-    parameters = {"by": gpu.slot, "owners": sorted(owners)}
+    parameters = {"owners": sorted(owners)}
     return await write_intent(store, keys, IntentKind.UNDRAIN, target, reason=reason, parameters=parameters)
 
 
-def _list_held(snapshot: Snapshot, gpu: Gpu) -> list[str]:
-    return [group for group, hold in snapshot.holds.items() if hold.by == gpu.slot and group in snapshot.groups]
+def _list_held(snapshot: Snapshot, target: str) -> list[str]:
+    return [group for group, hold in snapshot.holds.items() if hold.by == target and group in snapshot.groups]

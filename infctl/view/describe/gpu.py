@@ -48,8 +48,8 @@ def describe_gpu(ctx: PageContext, gpu: Gpu) -> Page:
                right="COUNT")  # fmt: skip
     page.table("Groups that use it", ("GROUP", "STATE", "POOL", "RANK", "LAUNCH", "STREAMS"),
                [_group_row(ctx, gpu, group) for group in record.groups], right="RANK STREAMS")  # fmt: skip
-    page.table("Intents", INTENT_HEADS, intent_rows(snapshot, address), right="STREAMS")
-    ctx.add_events(page, address, faults=[finding.id for finding in record.findings])
+    page.table("Intents", INTENT_HEADS, intent_rows(snapshot, address, gpu.slot), right="STREAMS")
+    ctx.add_events(page, address, gpu.slot, faults=[finding.id for finding in record.findings])
     _advise(ctx, page, gpu)
     return page
 
@@ -117,7 +117,7 @@ def _advise(ctx: PageContext, page: Page, gpu: Gpu) -> None:
         return
     if gpu.cordon:
         undo = "undrain" if gpu.cordon.drained else "uncordon"
-        page.step("No new group starts on it. To use it again:", f"infctl {undo}", f"gpu/{name}")
+        page.step("No new group starts on it. To use it again:", f"infctl {undo}", gpu.slot)
     if record.action:
         page.step(record.action)
     if record.findings:

@@ -1,11 +1,12 @@
-"""`infctl drain node/n` on nodes with groups of the controller."""
+"""`infctl drain` of nodes and GPUs with groups of the controller."""
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
 
-from infctl.domain.operations.planner.spec import Placement
+from infctl.domain.operations.planner.spec import SPREAD_AFTER, Placement
 from infctl.store.codec import encode
 from infctl.store.records.cluster import Drain, GroupStatus, NodeSpec, PoolSpec, RoleSpec
 from tests.support.clients.stream_client import Seen, body, until, watch
@@ -125,3 +126,50 @@ async def test_drains_of_one_command_are_decided_together(tmp_path: Path) -> Non
                 code, _, err = await cluster.cli("drain", *targets, "--yes", "--deadline", "4s")
             assert (code, min(counts)) == (6, 2), err
             assert "will not answer" not in err
+
+
+async def test_one_gpu_is_drained_and_replicas_spread_again(tmp_path: Path) -> None:
+    async with templated(tmp_path, nodes=2, daemon_flags=["--simulated-gpus", "2"]) as cluster:
+
+        async def run(line: str, code: int = 0) -> str:
+            exit_code, out, err = await cluster.cli(*line.split())
+            assert exit_code == code, out + err
+            return out + err
+
+        async def list_used() -> list[str]:
+            await cluster.settled()
+            gpus = [item["status"] for item in json.loads(await run("gpu ls -o json"))["items"]]
+            taken = {(spec.node, *spec.hosts[0].gpus) for spec in (await cluster.groups()).values()}
+            return [f"{gpu['node']}/{gpu['index']}" for gpu in gpus if (gpu["node"], gpu["uuid"]) in taken]
+
+        await run("cordon gpu/n1/0 -m hot")
+        assert "already cordoned" in await run("cordon gpu/n1/0")
+        await run("cordon gpu/n1/7", code=5)
+        await cluster.apply_pool(2, roles={"unified": RoleSpec(replicas=2, template=cluster.template())})
+        assert await list_used() == ["n1/1", "n2/0"]
+        async with ready_counts(cluster) as counts:
+            assert "the controller first starts another group" in await run("drain gpu/n1/1 --yes -m hot")
+            assert await list_used() == ["n2/0", "n2/1"]
+            assert "hot" in await run("gpu show n1/1")
+            await run("undrain gpu/n1/1")
+
+            async def has_spread() -> bool:
+                return {spec.node for spec in (await cluster.groups()).values()} == {"n1", "n2"}
+
+            await until(has_spread, SPREAD_AFTER + SETTLE_S, "a replica returns", every=5)
+            assert (await list_used())[0] == "n1/1"
+        assert min(counts) == 2
+
+        # without room, the group stops; it waits for the cordon, and a restart cannot get around that
+        await run("drain gpu/n2/0 gpu/n2/1 --yes")
+        (stopped,) = (name for name, spec in (await cluster.groups()).items() if spec.node == "n2")
+        assert await cluster.endpoint(stopped) is None
+        await run(f"undrain group/{stopped}")
+        assert "is cordoned" in await run(f"restart group/{stopped} --yes", code=6)
+        assert await cluster.endpoint(stopped) is None
+        await run("uncordon gpu/n2/0 gpu/n2/1")
+        await cluster.settled()
+        await run("cordon gpu/n2/0 gpu/n2/1")
+        await run("drain gpu/n1/1 --yes")
+        assert "1 group starts again" in await run("undrain gpu/n1/1")
+        assert (await list_used())[0] == "n1/1"

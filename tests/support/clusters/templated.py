@@ -107,6 +107,7 @@ async def templated(
     limits: Mapping[str, float] | None = None,
     gateway: Sequence[str] = (),
     own_disks: bool = False,
+    daemon_flags: Sequence[str] = (),
     **pool: Any,
 ) -> AsyncIterator[TemplatedCluster]:
     """Start the cluster. With `replicas`, apply the pool (see `apply_pool`) and wait for its groups.
@@ -123,6 +124,7 @@ async def templated(
         for daemon in cluster.daemons.values():
             if own_disks:
                 daemon.inside = ["env", f"--chdir={daemon.folder}", f"HF_HUB_CACHE={daemon.folder}/cache"]
+            daemon.flags += daemon_flags
             daemon.start()
         config = folder / "gateway.yaml"
         config.write_text(json.dumps({"apiVersion": "infctl/v1", "kind": "GatewayConfig", "limits": dict(limits)}))

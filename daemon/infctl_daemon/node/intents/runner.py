@@ -38,7 +38,7 @@ from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, d
 from infctl_daemon.node.intents.status import RETENTION_SECONDS, RETRY_FIRST, RETRY_MAX, IntentEntry
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
-_KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
+_KINDS = {"node": "node", "group": "group"}
 
 
 async def _retry[T](call: Callable[[], Awaitable[T]]) -> T:
@@ -149,6 +149,8 @@ class IntentRunner:
 
     @staticmethod
     def _parse_target(intent: Intent) -> tuple[str, str]:
+        if intent.target.startswith("gpu/"):  # a GPU's name, or NODE/PCI
+            return "gpu", intent.target.removeprefix("gpu/")
         try:
             return parse_address(intent.target, _KINDS)
         except UsageError:
@@ -201,7 +203,7 @@ class IntentRunner:
                     await self._handlers.drain(entry, groups, f"node/{name}", isinstance(verdict, Resume))
                 case IntentKind.DRAIN, "gpu":
                     groups = self._handlers.groups_on_gpu(intent)
-                    await self._handlers.drain(entry, groups, intent.parameters["by"], isinstance(verdict, Resume))
+                    await self._handlers.drain(entry, groups, intent.target, isinstance(verdict, Resume))
                 case IntentKind.RESTART, "group":
                     await self._handlers.restart(entry, name, isinstance(verdict, Resume))
                 case IntentKind.CLEAR, "gpu":
@@ -210,10 +212,8 @@ class IntentRunner:
                     await self._drills.inject(entry, isinstance(verdict, Resume))
                 case IntentKind.UNDRAIN, "group":
                     await self._handlers.undrain_group(entry, name)
-                case IntentKind.UNDRAIN, "node":
+                case IntentKind.UNDRAIN, "node" | "gpu":
                     await self._handlers.undrain_all(entry, intent.target)
-                case IntentKind.UNDRAIN, "gpu":
-                    await self._handlers.undrain_all(entry, intent.parameters["by"])
                 case _:
                     raise IntentRefused(f"a node daemon cannot run {intent.kind} on a {kind}")
         except IntentRefused as refusal:
