@@ -201,6 +201,11 @@ _TERMINATED = "SIGTERM received."  # SGLang then finishes its requests, and exit
 _CHILD_EXIT = re.compile(r"Subprocess .* crashed with exit code (-?\d+)")  # by SGLang's watchdog
 _OUTSIDE_SIGNALS = (-1, -2, -9, -15)  # HUP, INT, KILL and TERM; no fault of a process raises them
 _TRACEBACK = "Traceback (most recent call last):"
+# the innermost frame of a traceback, and the type of the exception below it
+_RAISED = re.compile(
+    r'^  File "(?:.*/)?(?P<file>[\w.-]{1,80})", line (?P<line>\d+).*\n(?:    .*\n)*(?P<type>[\w.]{1,80})(?::|$)',
+    re.MULTILINE,
+)
 # what a rank prints when another one is gone: Gloo, NCCL and the simulator
 _PEER_LOST = ("closed by peer", "reset by peer", "remote process exited", "a peer of this process is gone")
 _SIGABRT = -6  # NCCL's watchdog aborts a rank whose peer is gone
@@ -271,6 +276,13 @@ def find_exception(output: str) -> str:
         if lines:
             return lines[0][:_MAX_QUOTED_CHARACTERS]
     return ""
+
+
+def locate_exception(output: str) -> str:
+    """Return the type and place of the exception that ended an engine, or "". Its message might quote a prompt."""
+    _, marker, after_marker = output.partition(_EXCEPTION)
+    match = _RAISED.search(after_marker if marker else output.rpartition(_TRACEBACK)[2])
+    return f"{match['type']} at {match['file']}:{match['line']}" if match else ""
 
 
 def child_failed(output: str) -> bool:

@@ -17,6 +17,8 @@ def event_of(impact: FaultImpact, launch: str, fault_id: str, gateway: str) -> E
     """Build the event; `fault_id` is "" without a fault notice."""
     ended = impact.ended + impact.bound
     message = f"{impact.resumed} of {impact.resumed + ended} streams resumed" if impact.resumed + ended else "no stream"
+    if ended:
+        message += f", {ended} failed"
     bystanders = impact.bystanders
     if bystanders.streams:
         message += f"; bystanders: {bystanders.streams}, longest pause {bystanders.pause * 1000.0:.0f}ms"

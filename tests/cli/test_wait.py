@@ -43,7 +43,7 @@ async def test_wait_returns_when_etcd_changes(endpoint: str) -> None:
         async with started(endpoint, "waited", "wait", "group/a", "--timeout", "50s") as process:
             assert process.stderr is not None
             async with asyncio.timeout(40):
-                assert b"group/a is not yet Ready: PhaseReady" in await process.stderr.readline()
+                assert b"group/a is not yet Ready: its engine runs, but" in await process.stderr.readline()
                 await store.put(keys.endpoint("a"), encode(cluster()[K.endpoint("a")]))
                 out, _ = await process.communicate()
             assert (process.returncode, out) == (0, b"group/a Ready\n")

@@ -8,7 +8,6 @@ from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.actions import Create
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy
 from infctl.domain.operations.planner.plan import Plan
-from infctl.domain.operations.planner.spec import State
 from infctl.store.pool_revisions import record_settings
 from infctl.store.records.cluster import EventRecord
 from infctl.store.records.controller import PoolStatus
@@ -47,9 +46,8 @@ def _remember_endpoints(snapshot: Snapshot, status: PoolStatus, before: PoolStat
 
 def describe_changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventRecord]:
     subject = f"pool/{status.pool}"
-    state, target = _rollout_of(status)
-    if before is None or _rollout_of(before) != (state, target):
-        yield build_event(f"rollout.{state}", subject, status.message, template_hash=target)
+    if before is None or (before.rollout_state, before.target) != (status.rollout_state, status.target):
+        yield build_event(f"rollout.{status.rollout_state}", subject, status.message, template_hash=status.target)
     if before is not None and before.sleep.state != status.sleep.state:
         yield build_event(f"pool.{status.sleep.state}", subject, status.sleep.message)
     reported_groups = {failure.group for failure in before.host_failures} if before else set()
@@ -63,12 +61,6 @@ def describe_changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[
         if new_role.unplaced and not (old_role and old_role.unplaced):
             why = "".join(f"; node/{node}: {why}" for node, why in list(new_role.why_unplaced.items())[:3])
             yield build_event("pool.unplaced", subject, f"no room for {new_role.unplaced} of the {role} groups{why}")
-
-
-def _rollout_of(status: PoolStatus) -> tuple[str, str]:
-    """Return the state and target. A pool that only waits for a restarted or added group has no rollout."""
-    is_complete = status.state == State.PROGRESSING and status.history and status.history[0].state == State.COMPLETE
-    return State.COMPLETE if is_complete else status.state, status.target
 
 
 def _goal_of(status: PoolStatus) -> object:

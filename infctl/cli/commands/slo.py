@@ -78,8 +78,8 @@ def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None
         unrecoverable = sum(impact.bound for impact in measurement.damages)
         if unrecoverable:
             io.err(
-                f"not counted: {unrecoverable} failed streams "
-                "whose clients had been told that they were not recoverable"
+                f"not counted: {unrecoverable} failed streams that crash engines, "
+                "or whose clients had been told that they were not recoverable"
             )
         longest_window = max(standing.objective.window for standing in measurement.standings)
         if coverage := covered(measurement.since_ms, measurement.now_ms, longest_window):

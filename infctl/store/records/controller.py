@@ -2,7 +2,7 @@
 
 import msgspec
 
-from infctl.domain.operations.planner.spec import HostFailure, Move, Sleep
+from infctl.domain.operations.planner.spec import HostFailure, Move, Sleep, State
 from infctl.store.codec import Record
 from infctl.store.records.change_note import ChangeNote
 from infctl.store.records.cluster import RoleSpec
@@ -122,3 +122,9 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     # of a pool that may sleep, from its last endpoints: what a gateway must know to accept its requests
     routes: list[str] = msgspec.field(default_factory=list)
     context_length: int = 0
+
+    @property
+    def rollout_state(self) -> str:
+        """`state`, except that a pool that only waits for a restarted, added or moved group has no rollout."""
+        is_rolled_out = bool(self.history) and self.history[0].state == State.COMPLETE
+        return State.COMPLETE if is_rolled_out and self.state == State.PROGRESSING else self.state

@@ -105,7 +105,11 @@ def _add_replicas(ctx: PageContext, page: Page, name: str) -> None:
         page.fact("Spec", "the controller has not seen the latest change yet")
     if status is None:
         return
-    page.fact("Rollout", reason_and_message(status.state, status.message))
+    if status.rollout_state == status.state:
+        page.fact("Rollout", reason_and_message(status.state, status.message))
+    else:
+        page.fact("Rollout", status.rollout_state)
+        page.fact("Controller", status.message)
     if any(move.awaits_drain_of for counts in status.roles.values() for move in counts.moves):
         page.fact("To make room", status.hint)
     if status.evidence:

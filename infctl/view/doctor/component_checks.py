@@ -96,8 +96,10 @@ def check_operations(snapshot: Snapshot, now_ms: float) -> Iterator[Check]:
             yield Check("operations", "warn", message, f"infctl describe {intent.target}")
     for pool, pool_status in sorted(snapshot.pool_status.items()):
         if pool_status.state == "progressing" and pool in snapshot.pools:
-            message = f"pool/{pool}: rollout progressing: {pool_status.message}"
-            yield Check("operations", "warn", message, pool_status.hint or f"infctl rollout status pool/{pool}")
+            is_rollout = pool_status.rollout_state == "progressing"
+            message = f"pool/{pool}: {'rollout progressing: ' if is_rollout else ''}{pool_status.message}"
+            command = f"infctl {'rollout status' if is_rollout else 'describe'} pool/{pool}"
+            yield Check("operations", "warn", message, pool_status.hint or command)
 
 
 def _list_waits(snapshot: Snapshot, intent: Intent, statuses: dict[str, IntentStatus], now_ms: float) -> Iterator[str]:

@@ -165,6 +165,7 @@ def _rollout_view(snapshot: Snapshot, name: str) -> m.RolloutStateView | None:
         state=status.state,
         message=status.message or None,
         hint=status.hint or None,
+        only_replicas=status.rollout_state != status.state,
         observed_spec=not awaits_controller(snapshot, name),
         target=status.target or None,
         stable=status.stable or None,

@@ -104,6 +104,12 @@ def _role_total(title: str, count: Callable[[Doc], int]) -> Column:
     return Column(title, lambda d, _: _format_cell(total(d)), right=True, sort_by=total, optional=True)
 
 
+def _rollout_state(rollout: Doc | None) -> str:
+    if rollout is None:
+        return "-"
+    return "complete" if rollout["onlyReplicas"] else str(rollout["state"])
+
+
 def _pool_message(status: Doc) -> str:
     rollout = status["rollout"]
     roles = status["roles"].items()
@@ -170,7 +176,7 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _role_total("UPDATED", lambda role: role["updated"]),
         _role_total("SPARES", lambda role: len(role["spares"])),
         Column("OUTDATED", lambda d, _: _format_cell(d["status"]["outdated"] or None), right=True, optional=True),
-        Column("ROLLOUT", lambda d, _: _format_cell((d["status"]["rollout"] or {}).get("state")), optional=True),
+        Column("ROLLOUT", lambda d, _: _rollout_state(d["status"]["rollout"]), optional=True),
         Column("REVISIONS", lambda d, _: ",".join(short(r, 12) for r in d["status"]["revisions"]) or "-", wide=True),
         Column("MESSAGE", lambda d, _: _pool_message(d["status"]), flex=True, optional=True),
     ),

@@ -29,6 +29,18 @@ _CLEARED_BY: dict[str, str] = {
     Reason.HOST_LOST: "that host's daemon registers its ranks in etcd again",
 }
 _OTHER_HALF: dict[str, Role] = {Role.PREFILL: Role.DECODE, Role.DECODE: Role.PREFILL}
+_PHASE_MEANINGS = {
+    "idle": "no engine has been started",
+    "claiming": "its daemon is registering a new launch",
+    "spawning": "its engine is starting",
+    "loading": "its engine is loading the model",
+    "canary": "its engine has loaded, and must answer a test request",
+    "publishing": "its daemon is announcing the engine to the gateways",
+    "ready": "its engine runs, but the gateways have not been told",
+    "ending": "its engine is stopping",
+    "backoff": "it waits before its next launch",
+    "failed": "its launches keep failing",
+}
 _PHASE_ENDS = {
     "claiming": "its new launch and generation are registered in etcd",
     "spawning": "its processes have started, loaded and passed the canary",
@@ -177,7 +189,7 @@ def _unpublished_signals(snapshot: Snapshot, group: str, explained: bool) -> Ite
     detail = reason_and_message(status.reason, status.message)
     yield Signal(
         f"Phase{phase.capitalize()}",
-        detail or f"it is {phase}",
+        detail or _PHASE_MEANINGS.get(phase, f"it is {phase}"),
         (ready.since if ready else "") or status.updated_at,
         _describe_clearing(phase, status, spec),
         f"node/{status.node}",

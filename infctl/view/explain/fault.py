@@ -99,15 +99,15 @@ def _add_streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset
     for event in events:
         by_type.setdefault(event["status"]["type"], []).append(event)
     resumed = by_type.get(_RESUMED, [])
-    failed = by_type.get(_FAILED, [])
     affected = {
         event["status"]["subject"].partition("/")[2]
         for event in events
         if event["status"]["subject"].startswith("stream/")
     }
     impacts = _find_impacts(ctx.snapshot, ids)
+    # a stream that fails while it looks for another worker has an event that names no fault
+    ended = max(sum(impact.ended + impact.bound for impact in impacts), len(by_type.get(_FAILED, [])))
     if not affected:
-        ended = sum(impact.ended + impact.bound for impact in impacts)
         resumed_count = sum(impact.resumed for impact in impacts)
         facts = [
             f"{resumed_count + ended} affected",
@@ -132,7 +132,7 @@ def _add_streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset
         f"{len(resumed)} resumed",
         _format_pauses(impacts) or gap,
         f"{recomputed} tokens recomputed" if recomputed else "",
-        f"{len(failed)} failed" if failed else "",
+        f"{ended} failed" if ended else "",
     )
     records = [r for name in affected if (r := ctx.snapshot.streams.get(name)) is not None]
     clients = sorted({record.principal for record in records if record.principal})

@@ -26,10 +26,10 @@ def endpoint(ctx: PageContext, group: str) -> Explanation:
     if blocking:
         page.state = "NotRoutable"
         page.tone = Tone.BAD
-        page.why = f"{blocking[0].name}: {blocking[0].detail}"
+        page.why = blocking[0].summary
     elif all_signals:
         page.tone = Tone.WARN
-        page.why = f"but not for every request: {all_signals[0].name}: {all_signals[0].detail}"
+        page.why = f"but not for every request: {all_signals[0].summary}"
     registered = snapshot.generations.get(group)
     record = snapshot.endpoints.get(group)
     if registered:
@@ -69,7 +69,7 @@ def node(ctx: PageContext, name: str) -> Explanation:
     page = Page(f"node/{name}", phase, Tone.GOOD, "nothing recorded in etcd blocks launches")
     if all_signals:
         page.tone = Tone.WARN if name in snapshot.node_leases else Tone.BAD
-        page.why = f"{all_signals[0].name}: {all_signals[0].detail}"
+        page.why = all_signals[0].summary
     add_signals(ctx, page, all_signals)
     rows = []
     for group in groups_on(snapshot, name):
@@ -103,7 +103,7 @@ def _node_signals(ctx: PageContext, name: str) -> Iterator[Signal]:
             undo = "undrain" if cordon.drained else "uncordon"
             yield Signal("GpuCordoned", f"GPU {gpu.record.index}: {cordon.reason or 'no reason was given'}", "",
                          f"it is {undo}ed", cordon.actor, partial=True,
-                         command=f"infctl {undo} gpu/{short_name(gpu.name)}")  # fmt: skip
+                         command=f"infctl {undo} {gpu.slot}")  # fmt: skip
         if gpu.record.held and gpu.is_node_live:
             detail = reason_and_message(gpu.reason, gpu.record.message)
             yield Signal("GpuHeld", f"GPU {gpu.record.index} is {gpu.state}: {detail}", gpu.record.since,

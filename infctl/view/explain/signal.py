@@ -16,3 +16,8 @@ class Signal:
     by: str = ""
     partial: bool = False
     command: str = ""
+
+    @property
+    def summary(self) -> str:
+        """The detail, after the name unless that only repeats a group's phase."""
+        return self.detail if self.name.startswith("Phase") else f"{self.name}: {self.detail}"

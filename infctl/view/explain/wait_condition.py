@@ -135,7 +135,7 @@ def _check_serving(snapshot: Snapshot, group: str, generation: int) -> WaitResul
     blocking = [signal for signal in signals(snapshot, group) if not signal.partial]
     if blocking:
         failed = group_phase(snapshot, group) == "failed"
-        return WaitResult(False, f"{blocking[0].name}: {blocking[0].detail}", never=failed)
+        return WaitResult(False, blocking[0].summary, never=failed)
     if (state := snapshot.endpoints[group].state) != "ready":
         return WaitResult(False, f"it is {state}")
     current = snapshot.endpoints[group].generation

@@ -136,12 +136,14 @@ class RolloutStateView(View, frozen=True, kw_only=True):
     """`state` is complete, progressing, awaiting-promotion, paused, reverting, reverted or failed, or pending until the
     controller first reports. `observedSpec`: it has seen the pool's latest spec. `target` is the template hash that
     groups converge to, and `stable` the last one that completed. `evidence` is what the last rollout was judged by.
+    `onlyReplicas`: it is progressing only because groups restart, move, or are added or removed.
     """
 
     state: str
     message: str | None
     hint: str | None
     observed_spec: bool
+    only_replicas: bool
     target: str | None
     stable: str | None
     evidence: str | None

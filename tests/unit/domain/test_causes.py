@@ -16,6 +16,7 @@ from infctl.domain.causes import (
     find_exception,
     find_hint,
     guess_exit_code,
+    locate_exception,
     parse_cause,
     precedence,
     traits,
@@ -230,6 +231,18 @@ def test_only_a_signal_from_outside_is_a_kill(code, output, expected):
 def test_the_first_exception_is_named():
     assert find_exception("loading\n" + CHECK + CLEANUP + DEEPER).startswith("AssertionError: chunked_prefill_size")
     assert find_exception(ARGUMENTS) == ""
+
+
+def test_an_exception_is_located_without_its_message():
+    def traceback(file, error):
+        frames = f'  File "/a/main.py", line 1, in run\n    step()\n  File "/a/{file}", line 7, in step\n    raise\n'
+        return f"Traceback (most recent call last):\n{frames}{error}\n"
+
+    handled = traceback("http.py", "ValueError: handled")
+    fatal = traceback("scheduler.py", "torch.AcceleratorError: a private prompt")
+    for output in (handled + fatal, f"{handled}Scheduler hit an exception: {fatal}{handled}"):
+        assert locate_exception(output) == "torch.AcceleratorError at scheduler.py:7"
+    assert locate_exception(f"prompt={fatal!r}") == ""
 
 
 @pytest.mark.parametrize(

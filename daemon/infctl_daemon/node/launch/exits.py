@@ -11,6 +11,7 @@ from infctl.domain.causes import (
     child_failed,
     classify,
     find_exception,
+    locate_exception,
     precedence,
     was_killed,
 )
@@ -63,6 +64,8 @@ def exit_of(context: NodeContext, launch: Launch, process: WatchedProcess) -> Pr
         status += f": {redact(argument_error(evidence), secrets)}"
     elif launch.exception:
         status += f": {launch.exception}"
+    elif not is_kill and cause is not Cause.OUT_OF_MEMORY and (exception := locate_exception(evidence.output)):
+        status += f": {exception}"
     return ProcessExit(process.ident.pid, title, status, cause, is_kill)
 
 

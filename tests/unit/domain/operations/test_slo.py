@@ -133,7 +133,7 @@ def test_tracker_reports_only_changes() -> None:
     tracker.ended("a-22222222", Cause.CRASH, 60)
     tracker.bound("a-22222222", Cause.CRASH)
     ((again, event),) = tracker.events()
-    assert again == first and event.message == "1 of 3 streams resumed" and event.fault_id == "f1"
+    assert again == first and event.message == "1 of 3 streams resumed, 2 failed" and event.fault_id == "f1"
     impact = impact_of(event)
     assert impact == FaultImpact("f1", NOW, "a", "process-exited", 1.5, {gap_bucket_ms(0.25): 1}, 1, 100, 60, 1)
     clock.now = QUIET_SECONDS + 1

@@ -48,7 +48,7 @@ def test_old_fault_uses_impact_records() -> None:
         impact = FaultImpact("f1", 1.0, "a", "process-exited", gaps={100: 98, 900: 2}, ended=1)
         put(snapshot, K.event(gateway), event_of(impact, "a-1", "f1", gateway))
     page = fault(PageContext(snapshot, NOW), "f1").page
-    assert (page.state, page.why) == ("Fault", "process-exited: 100 of 101 streams resumed")
+    assert (page.state, page.why) == ("Fault", "process-exited: 100 of 101 streams resumed, 1 failed")
     assert dict(page.facts)["Streams"] == (
         "202 affected, 200 resumed, output paused 100ms (p50), 900ms (p99), 2 failed"
     )

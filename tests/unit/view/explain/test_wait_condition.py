@@ -91,6 +91,7 @@ def test_without_an_endpoint_its_phase_says_why() -> None:
     del snapshot.endpoints["a"]
     with_status(snapshot, phase="loading")
     assert names(snapshot) == ["PhaseLoading"]
+    assert evaluate(snapshot, Kind.GROUP, "a", READY).why == "its engine is loading the model"
     assert not evaluate(snapshot, Kind.GROUP, "a", READY).never
     with_status(snapshot, phase="failed", reason="spawn-failed", message="no such file")
     result = evaluate(snapshot, Kind.GROUP, "a", READY)

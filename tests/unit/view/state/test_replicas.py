@@ -6,12 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from infctl.store.records.cluster import Drain, Restart, RoleSpec
-from infctl.store.records.controller import ControllerPause, Leader, PoolStatus, RoleStatus
+from infctl.store.records.controller import ControllerPause, Leader, PoolRevision, PoolStatus, RoleStatus
 from infctl.store.records.intents import Hold
 from infctl.store.records.kv_store import KvStore
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.dashboard.alerts import alerts
 from infctl.view.dashboard.intents import intent_lines
+from infctl.view.doctor.component_checks import check_operations
 from infctl.view.doctor.state_checks import check_orphans, check_pools
 from infctl.view.documents.build import documents
 from infctl.view.documents.columns import rows
@@ -109,6 +110,15 @@ def test_a_settled_pool_needs_nothing() -> None:
     assert table(snapshot, Kind.POOL).items() >= {"DESIRED": "1", "UPDATED": "1", "ROLLOUT": "complete"}.items()
     assert (table(snapshot, Kind.GROUP)["NOTES"], page(snapshot, Kind.GROUP, "a").next) == ("managed", [])
     assert (alerts(snapshot), intent_lines(snapshot, NOW, 80, 3)) == ([], [])
+
+
+def test_a_crash_is_no_rollout() -> None:
+    history = [PoolRevision(number=1, template_hash="t", roles={}, state="complete")]
+    snapshot = managed(RoleStatus(desired=1, groups=1), state="progressing", message="a loads", history=history)
+    assert table(snapshot, Kind.POOL).items() >= {"ROLLOUT": "complete", "MESSAGE": "a loads"}.items()
+    text = page_text(page(snapshot, Kind.POOL, "p"))
+    assert "a loads" in text and "progressing" not in text
+    assert [check.message for check in check_operations(snapshot, 0)] == ["pool/p: a loads"]
 
 
 def test_a_rollout_shows_its_progress_and_its_old_groups() -> None:
