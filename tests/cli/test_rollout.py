@@ -124,7 +124,7 @@ def test_undo_goes_to_the_last_good_template_and_keeps_the_count(cluster: Rollou
     assert cluster("rollout undo pool/p --to-revision 9")[0] == 5
     assert "already has" in cluster("rollout undo pool/p --to-revision 2 --detach")[1]
     assert cluster("rollout undo pool/p --yes --detach")[1] == "pool/p set back to revision 1\n"
-    assert cluster.spec == version(1, replicas=5)
+    assert replace(cluster.spec, change_note=None) == version(1, replicas=5)
 
 
 def test_restart_orders_hand_written_groups_and_skips_drained(cluster: RolloutCluster) -> None:

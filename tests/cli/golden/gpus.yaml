@@ -22,6 +22,7 @@ items:
     message: null
     action: null
     held: false
+    cordoned: false
     recoveryAction: none
     groups:
     - a
@@ -46,6 +47,7 @@ items:
     message: GPU has fallen off the bus
     action: Reboot the node.
     held: true
+    cordoned: false
     recoveryAction: node-reboot
     groups:
     - a
