@@ -20,6 +20,7 @@ from tests.soak.report import Report
 from tests.soak.schedule import Kind
 from tests.soak.settings import GATEWAYS
 from tests.soak.timeline import Exchange, Span, Timeline
+from tests.soak.usage import UsageCheck
 from tests.soak.verdict import DISCONNECTED, find_allowance
 
 POLL_SECONDS = 0.5  # well below the first restart delay, so that no outage is missed
@@ -50,6 +51,7 @@ class Judge:
     """`max_outages` are the seconds in which each pool must be back after its last fault."""
 
     def __init__(self, cluster: SoakCluster, report: Report, max_pause: float, max_outages: dict[str, float]) -> None:
+        self.usage = UsageCheck(cluster, report)
         self._cluster = cluster
         self._report = report
         self._timeline = report.timeline
@@ -63,6 +65,7 @@ class Judge:
 
     def submit(self, exchange: Exchange) -> None:
         self._pending.append(exchange)
+        self.usage.note(exchange)
 
     async def run(self) -> None:
         while True:

@@ -178,6 +178,7 @@ async def _run_phases(cluster: SoakCluster, report: Report, soak: Soak) -> None:
     if soak.is_exhaustive and not report.migrated_streams:
         report.add_problem("no stream migrated")
     await leaks.check_end()
+    await context.judge.usage.check()
 
 
 async def _record_references(context: ClientContext, cases: list[Case], plain_cases: list[Case]) -> None:

@@ -1,6 +1,7 @@
 """Usage by key in the access log, the metrics and `infctl top`: each request counts once."""
 
 import asyncio
+import csv
 import itertools
 import json
 import resource
@@ -99,6 +100,14 @@ async def test_usage_of_every_api(stage):
         return ["amy", "tiny", "0", "5", "0", "0", *map(str, totals)] in await top_keys(stage)
 
     await until(is_in_top, 30, "top shows the key", every=1.0)
+
+    async def is_in_usage():
+        _, out, _ = await stage.cluster.cli("usage", "-o", "csv")
+        rows = [row for row in csv.DictReader(out.splitlines()) if row["key"] == "amy"]
+        fields = ("model", "requests", "running", "promptTokens", "cachedTokens", "outputTokens")
+        return [[row[field] for field in fields] for row in rows] == [["tiny", "5", "0", *map(str, totals)]]
+
+    await until(is_in_usage, 30, "usage shows the key", every=1.0)
 
 
 async def test_refusals_count_no_tokens(stage):
@@ -235,6 +244,11 @@ async def test_full_disk_drops_lines_and_recovers(stage):
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (size + 5, limits[1]))
     assert (await stage.post("/v1/completions", COMPLETION))[0] == 200
     assert await until(count_dropped, 30, "the line is dropped") == 1
+
+    async def is_reported():
+        return f"cannot write its access log {path}" in (await stage.cluster.cli("doctor"))[1]
+
+    await until(is_reported, 30, "doctor reports the log", every=1.0)
     resource.prlimit(pid, resource.RLIMIT_FSIZE, limits)
     await stage.post("/v1/completions", COMPLETION)
     await until(lambda: path.stat().st_size > size + 6, 30, "the log is written again")
@@ -243,3 +257,22 @@ async def test_full_disk_drops_lines_and_recovers(stage):
     assert len(cut_line) == 5
     assert json.loads(whole_line)["outcome"] == "completed"
     assert "access_log.failed" in stage.cluster.log("gateway")
+
+
+async def test_history_waits_out_a_full_disk(stage):
+    await stage.add()
+    pid = stage.cluster.processes["gateway"].pid
+    limits = resource.prlimit(pid, resource.RLIMIT_FSIZE)
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, (1, limits[1]))
+    status, answer = await stage.post("/v1/completions", COMPLETION)
+    assert status == 200
+
+    async def is_reported():
+        return "cannot write its request history" in (await stage.cluster.cli("doctor"))[1]
+
+    async def is_remembered():
+        return answer["id"].removeprefix("cmpl-") in (await stage.cluster.cli("streams", "ls", "--since", "5m"))[1]
+
+    await until(is_reported, 30, "doctor reports the history", every=1.0)
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, limits)
+    await until(is_remembered, 30, "the request is written", every=1.0)
