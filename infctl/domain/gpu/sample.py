@@ -84,6 +84,7 @@ class GpuSample:
     fabric_summary: int | None = None
     numa: bool | None = None
     mig_instances: tuple[MigInstance, ...] | None = None
+    utilization: int | None = None  # percent of the time, in up to the last second, in which a kernel ran
 
     @property
     def unified_memory(self) -> bool:

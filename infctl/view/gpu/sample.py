@@ -76,6 +76,7 @@ def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
     power_limit = f" of {gpu.power_limit / 1000:.0f} W" if gpu.power_limit else ""
     rows = [
         ("Driver error", f"error {gpu.error}" if gpu.error else ""),
+        ("Utilisation", _format_reading(gpu.utilization, "%")),
         ("Memory", _format_usage(size(gpu.memory_used), size(gpu.memory_total)) if gpu.memory_used is not None else ""),
         ("Temperature", _format_reading(gpu.temperature, "°C", slowdown)),
         ("Power", f"{gpu.power / 1000:.0f} W{power_limit}" if gpu.power is not None else ""),

@@ -25,7 +25,7 @@ def unusual(folder):
         nvml.field(0, field, code=3)
     nvml.field(0, 213, 4)
     nvml.field(0, 214, 1)
-    nvml.gpu(1, fabric_version=2, mask=0xA9, action_ret=2, inforom=14)
+    nvml.gpu(1, utilization=87, fabric_version=2, mask=0xA9, action_ret=2, inforom=14)
     nvml.gpu(2, fabric_version=1, state=2, fail="nvmlDeviceGetPowerUsage 4", rows="1 2 1 0", ecc="1 0 3 4")
     nvml.instance(3, "MIG-a", used=5 << 30, owner=f"7 {2**64 - 1}")
     nvml.instance(3, "MIG-b")
@@ -56,6 +56,7 @@ async def test_links_and_fabric_are_read_on_every_driver_and_with_an_old_binding
     fabrics = [(gpu.fabric_state, gpu.fabric_health, gpu.fabric_summary) for gpu in gpus[:3]]
     assert fabrics == [(3, 0xAA, 1), (3, 0xA9, 0), (2, 0, 0)]
     assert (gpus[0].nvlink_errors, gpus[0].numa, gpus[1].numa) == (5, True, False)
+    assert [gpu.utilization for gpu in gpus[:2]] == [0, 87]
     assert [part.uuid for part in gpus[3].mig_instances] == ["MIG-a", "MIG-b"]
 
 

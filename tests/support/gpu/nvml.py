@@ -34,6 +34,7 @@ _REPLAYED = {
     "temperature": ("temperature", "GetTemperature GetTemperatureV"),
     "temperature_slowdown": ("slowdown", "GetTemperatureThreshold"),
     "power": ("power", "GetPowerUsage"),
+    "utilization": ("utilization", "GetUtilizationRates"),
     "power_limit": ("power_limit", "GetEnforcedPowerLimit"),
     "clock_reasons": ("clocks", "GetCurrentClocksEventReasons"),
     "fabric_state": ("state", "GetGpuFabricInfo GetGpuFabricInfoV"),

@@ -221,6 +221,7 @@ PROBES = (
     Probe(("clock_reasons",), lambda nv, gpu: (nv.nvmlDeviceGetCurrentClocksEventReasons(gpu),)),
     Probe(("temperature",), _read_temperature),
     Probe(("power",), lambda nv, gpu: (nv.nvmlDeviceGetPowerUsage(gpu),)),
+    Probe(("utilization",), lambda nv, gpu: (nv.nvmlDeviceGetUtilizationRates(gpu).gpu,)),
     Probe(("uuid",), lambda nv, gpu: (str(nv.nvmlDeviceGetUUID(gpu)),), SLOW_SECONDS),
     Probe(("fabric_state", "fabric_status", "fabric_health", "fabric_summary"), _read_fabric, SLOW_SECONDS),
     Probe(("nvlinks", "nvlinks_up"), _read_nvlinks, SLOW_SECONDS),

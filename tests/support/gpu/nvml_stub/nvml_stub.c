@@ -25,6 +25,7 @@ typedef struct {
     uint rows[4], state, mask, links, up, width, width_max, temperature, power, mig, persistence, inforom;
     u64 ecc[4], total, used, clocks, retired[3], replays, link_errors;
     uint status, summary, fabric_version, ecc_mode, power_limit, slowdown, numa; /* numa: 0 for none */
+    uint utilization;
     uint pid[16], instance[8], instances, fails, fields;
     u64 memory[16];
     struct { char function[64]; int ret; } fail[32];
@@ -78,7 +79,7 @@ static void gpu_line(char *rest) {
     NUMBER(mask); NUMBER(links); NUMBER(up); NUMBER(width); NUMBER(width_max); NUMBER(temperature); NUMBER(power);
     NUMBER(mig); NUMBER(persistence); NUMBER(inforom); NUMBER(replays); NUMBER(link_errors); NUMBER(epoch);
     NUMBER(status); NUMBER(summary); NUMBER(fabric_version); NUMBER(ecc_mode); NUMBER(power_limit); NUMBER(slowdown);
-    NUMBER(numa);
+    NUMBER(numa); NUMBER(utilization);
     if (!strcmp(key, "instance") && g->instances < 8) g->instances += sscanf(value, "%u", &g->instance[g->instances]) == 1;
     if (!strcmp(key, "fail") && g->fails < 32)
         g->fails += sscanf(value, "%63s %d", g->fail[g->fails].function, &g->fail[g->fails].ret) == 2;
@@ -252,6 +253,7 @@ int nvmlDeviceGetMigDeviceHandleByIndex(void *device, uint index, void **out) {
 }
 int nvmlDeviceGetNumaNodeId(void *device, uint *out) { OPEN(0) *out = g.numa; return g.numa ? 0 : 3; }
 GETTER(nvmlDeviceGetCurrentClocksEventReasons, u64, g.clocks)
+GETTER(nvmlDeviceGetUtilizationRates, uint, g.utilization) /* the first of two fields */
 GETTER(nvmlDeviceGetPowerUsage, uint, g.power)
 GETTER(nvmlDeviceGetEnforcedPowerLimit, uint, g.power_limit)
 GETTER(nvmlDeviceGetCurrPcieLinkWidth, uint, g.width)
