@@ -1,7 +1,7 @@
 """The dashboard application. A feed maintains one cluster snapshot, and every view is derived from it.
 
-Invariants: opening a view fetches nothing; the age of the data is always visible; stale data stays on screen, is marked
-as stale, and disables actions.
+Invariants: no view waits for a gateway or daemon; the age of the data is always visible; stale data stays on screen,
+is marked as stale, and disables actions.
 """
 
 import asyncio
@@ -10,7 +10,8 @@ import math
 import signal
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from datetime import datetime
 from importlib import import_module
 from typing import ClassVar
 
@@ -22,19 +23,21 @@ from textual.filter import LineFilter
 from textual.notifications import SeverityLevel
 from textual.widgets import Input
 
-from infctl.client.connect import ClusterTarget
+from infctl.domain.ids import stream_of_client_id
 from infctl.tui.actions import ACTIONS, BY_KEY, Action
 from infctl.tui.ascii import AsciiFilter, ascii_of
 from infctl.tui.feed import Feed, FeedUpdate
 from infctl.tui.grid import Grid, GridState
+from infctl.tui.history_views import HistoryViews
 from infctl.tui.jobs import Job, Jobs
 from infctl.tui.lines import Lines
 from infctl.tui.mode import Mode
 from infctl.tui.prompt import FILTER, Prompt
-from infctl.tui.status_bar import banner, foot, header, is_old, tab_line
+from infctl.tui.settings import Settings
+from infctl.tui.status_bar import banner, foot, header, is_old, job_lines, tab_line
 from infctl.tui.strip_patch import install
 from infctl.tui.terminal import TerminalDriver
-from infctl.tui.views import BY_NAME, VIEWS, View, view_of
+from infctl.tui.views import BY_NAME, LOAD, OVERVIEW, REQUESTS, VIEWS, View, view_of
 from infctl.view.dashboard.board import Board
 from infctl.view.dashboard.intents import intent_lines
 from infctl.view.dashboard.row import Row
@@ -42,6 +45,7 @@ from infctl.view.dashboard.sorting import RowFilter, SortOrder, arrange
 from infctl.view.dashboard.summary import summary_lines
 from infctl.view.describe.render import Line
 from infctl.view.documents.build import Doc
+from infctl.view.documents.columns import Column
 from infctl.view.kinds import WORDS, Kind
 from infctl.view.printable import flat
 lazy from infctl.tui.detail import Detail
@@ -49,12 +53,10 @@ lazy from infctl.tui.dialog import Dialog
 lazy from infctl.tui.help import Help
 lazy from infctl.tui.live_stats import poll_visible_rows
 
-LATE_IMPORTS = (
-    *("infctl.tui.live_stats", "infctl.tui.detail", "infctl.tui.dialog", "yaml"),
-    *("infctl.view.explain.pages", "infctl.view.explain.stream"),
-)
+LATE_IMPORTS = ("infctl.tui.live_stats", "infctl.tui.detail", "infctl.tui.dialog", "yaml")
 ROWS_PER_BATCH = 500  # rows
 MAX_SUMMARY_LINES = 14
+MIN_SUMMARY_LINES = 5  # above the plots: the cluster, and its worst alerts
 MAX_INTENT_LINES = 3
 KEY_PAINT_SECONDS = 0.25  # allowed for painting the result of a key press
 MAX_UPDATE_DELAY_SECONDS = 0.5
@@ -63,20 +65,6 @@ MAX_UPDATE_DELAY_SECONDS = 0.5
 def update_delay(now: float, key_at: float, started_at: float) -> float:
     """Return how long an update waits for key presses. Holding a key down cannot starve it."""
     return max(0.0, min(key_at + KEY_PAINT_SECONDS, started_at + MAX_UPDATE_DELAY_SECONDS) - now)
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """Start-up options of the dashboard."""
-
-    target: ClusterTarget | None = None
-    cluster: tuple[str, ...] = ()  # cluster selection flags, passed on to commands
-    view: str = "overview"
-    locked: bool = False  # actions are disabled until the user unlocks them
-    protected: bool = False  # actions are always disabled
-    plain: bool = False  # ASCII only
-    light: bool = False
-    once: bool = False  # exit after the first complete snapshot
 
 
 class Dashboard(App[str]):
@@ -95,6 +83,10 @@ class Dashboard(App[str]):
         # Priority bindings, so that keys typed right after them reach the prompt: `/q` must not quit.
         Binding("slash", "ask('/')", show=False, priority=True),
         Binding("colon", "ask(':')", show=False, priority=True),
+        Binding("left", "minute(-1)", show=False, priority=True),
+        Binding("right", "minute(1)", show=False, priority=True),
+        Binding("m", "minute(0)", show=False),
+        Binding("g", "groups", show=False),
         Binding("s", "sort", show=False),
         Binding("S", "turn", show=False),
         Binding("w", "wide", show=False),
@@ -115,7 +107,7 @@ class Dashboard(App[str]):
         self._line_filters = (AsciiFilter(),) if settings.plain else ()
         self.board = Board()
         self.last_update: FeedUpdate | None = None
-        self.view: View = BY_NAME[settings.view]
+        self.history = HistoryViews(self.board, settings.target, BY_NAME[settings.view])
         self.locked = settings.locked
         self.paused = False
         self._on_loaded = on_loaded
@@ -133,12 +125,19 @@ class Dashboard(App[str]):
         self._summary: tuple[object, Sequence[Line]] | None = None  # (cache key, lines)
         self._layout_key: tuple[object, ...] = ()
         self._rows: Sequence[Row] = ()
+        self._columns: Sequence[Column] = ()
+
+    @property
+    def view(self) -> View:
+        return self.history.shown_view
 
     def compose(self) -> ComposeResult:
         yield Lines(fit=True, id="header")
         yield Lines(fit=True, id="tabs")
         yield Lines(fit=True, id="banner")
         yield Lines(fit=True, id="summary")
+        yield Lines(fit=True, id="notes")
+        yield Lines(fit=True, id="plots")
         yield Grid(id="grid")
         yield Lines(id="detail")
         yield Lines(fit=True, id="intents")
@@ -155,6 +154,12 @@ class Dashboard(App[str]):
             for number in (signal.SIGTERM, signal.SIGHUP):  # exit cleanly to restore the terminal
                 asyncio.get_running_loop().add_signal_handler(number, lambda: self.exit(return_code=143))
 
+    def on_resize(self) -> None:
+        if state := self._grid_states.get(OVERVIEW.name):
+            state.widths.clear()
+        if self.last_update is not None:
+            self.call_later(self._paint)
+
     # rendering
     @work(exclusive=True, group="feed", exit_on_error=False)
     async def _follow(self) -> None:
@@ -162,20 +167,41 @@ class Dashboard(App[str]):
             async for update in self.feed.updates():
                 await self.apply_update(update)
                 if self.settings.once and not update.missing:
+                    await self.history.read(update.now)
+                    self._paint_history()
                     await asyncio.sleep(0.05)  # let the screen paint
                     self.exit(self.text)
                     return
                 if not (update.missing or self._complete):
                     self._complete = True
                     self._on_loaded()
+                    self._follow_history()
                     self._load_in_background()
         except Exception as error:  # bugs too: without a feed, the screen would keep showing its data as fresh
             self.failure = error
             self.exit()
 
+    @work(exclusive=True, group="history", exit_on_error=False)
+    async def _follow_history(self) -> None:
+        try:
+            async for _ in self.history.follow(self._get_time, lambda: self.paused or self.detail is not None):
+                self._paint_history()
+        except Exception as error:  # as for the feed
+            self.failure = error
+            self.exit()
+
+    def _get_time(self) -> datetime:
+        assert self.last_update is not None
+        return self.last_update.now
+
+    def _paint_history(self) -> None:
+        self._all_rows = None
+        self._paint()
+
     @work(exclusive=True, group="rows", exit_on_error=False)
     async def _load_in_background(self) -> None:
         """Preload the modules that the first screen does not need, then poll live stats for the visible rows."""
+        await self.history.wait_for_first_try()
         for name in LATE_IMPORTS:
             await asyncio.to_thread(import_module, name)
         if self.settings.target is not None:
@@ -199,7 +225,7 @@ class Dashboard(App[str]):
         self.board.history.take(update.snapshot, update.now.timestamp())
         await self._yield_to_keys(started_at)
         self.last_update = update
-        if self.view.name == "Overview":
+        if self.view in (OVERVIEW, LOAD):
             self._get_summary(update)
             await self._yield_to_keys(started_at)
         if self.view.kind in kinds or (self.view.depends_on_others and changed):
@@ -227,7 +253,7 @@ class Dashboard(App[str]):
         return [*super().get_line_filters(), *self._line_filters]
 
     @property
-    def _kind(self) -> Kind:
+    def _kind(self) -> Kind | None:
         """Return the kind of the objects on screen."""
         return self.detail.kind if self.detail else self.view.kind
 
@@ -238,13 +264,15 @@ class Dashboard(App[str]):
         if self.detail is not None:
             self._paint_detail()
             return
-        if self.view.name == "Overview":
+        if self.view in (OVERVIEW, LOAD):
             self.query_one("#summary", Lines).show(self._get_summary(self.last_update))
         self._paint_grid()
 
     def _get_summary(self, update: FeedUpdate) -> Sequence[Line]:
         """Return the overview summary, cached per update because it scans the whole snapshot."""
-        cache_key = update.now, self.size.width - 2, min(MAX_SUMMARY_LINES, max(4, self.size.height - 12))
+        height = self.size.height
+        max_lines = max(MIN_SUMMARY_LINES, height // 4 - 1) if self.view is OVERVIEW else max(4, height - 12)
+        cache_key = update.now, self.size.width - 2, min(MAX_SUMMARY_LINES, max_lines)
         if self._summary is None or self._summary[0] != cache_key:
             self._summary = cache_key, summary_lines(self.board.snapshot, *cache_key)
         return self._summary[1]
@@ -259,19 +287,22 @@ class Dashboard(App[str]):
         self.screen.set_class(is_old(update), "old")
         lines: dict[str, Sequence[Line]] = {
             "header": [header(self.feed.title, update, width, self._format_marks())],
-            "tabs": [tab_line(self.view.name, width)],
+            "tabs": [tab_line(self.history.tab.key, width)],
             "banner": banner(update),
-            "keys": foot(self._kind if self.may_act else None, width, filter_text, in_detail=self.detail is not None),
+            "keys": foot(self._kind if self.may_act else None, width, filter_text, None if self.detail else self.view),
             "intents": [],
+            "notes": [] if self.detail or update is None else self.history.format_notes(update.now, width - 2),
         }
         if update is not None:
             intents = intent_lines(self.board.snapshot, update.now, width - 2, MAX_INTENT_LINES)
-            lines["intents"] = [*(((f"  {text}", "yellow"),) for text in intents), *self._job_lines(intents)]
+            jobs = job_lines(self.jobs.running, intents)[-MAX_INTENT_LINES:]
+            lines["intents"] = [*(((f"  {text}", "yellow"),) for text in intents), *jobs]
         for name, widget_lines in lines.items():
             widget = self.query_one(f"#{name}", Lines)
             widget.display = bool(widget_lines)
             widget.show(widget_lines)
-        self.query_one("#summary").display = self.view.name == "Overview" and self.detail is None
+        self.query_one("#summary").display = self.view in (OVERVIEW, LOAD) and self.detail is None
+        self.query_one("#plots").display = self.view is OVERVIEW and self.detail is None
 
     def _format_marks(self) -> str:
         marks = ["paused"] if self.paused else []
@@ -281,32 +312,37 @@ class Dashboard(App[str]):
             marks.append("locked")
         return ", ".join(marks)
 
-    def _job_lines(self, intents: Sequence[str]) -> list[Line]:
-        """Return the last output line of each command started here, unless an intent already shows its progress."""
-        jobs = [job for job in self.jobs.running if not any(" ".join(job.arguments[:2]) in line for line in intents)]
-        return [
-            ((f"  {job.arguments[0]}: {flat(job.lines[-1]) if job.lines else 'starting'}", "cyan"),)
-            for job in jobs[-MAX_INTENT_LINES:]
-        ]
-
     def _paint_grid(self) -> None:
         """Paint the table, sorting and filtering again only if the rows or the view settings changed."""
         if self.last_update is None or self.detail is not None:
             return
         name = self.view.name
-        columns = [column for column in self.view.columns if self._wide or not column.wide]
         order = self._orders.get(name, SortOrder())
         filter_text = self._filter_texts.get(name, "")
         layout_key = (name, order, filter_text, self._wide)
         if self._all_rows is None or self._all_rows[0] != name:
             self._all_rows = (name, self.view.rows(self.board))
             self._layout_key = ()
+        columns = self.history.list_columns(self._all_rows[1], self.size.width)
+        self._columns = columns = [column for column in columns if self._wide or not column.wide]
         if layout_key != self._layout_key:
             self._rows = arrange(self._all_rows[1], columns, order, RowFilter.of(filter_text), self.last_update.now)
             self._layout_key = layout_key
         grid = self.query_one(Grid)
         state = self._grid_states.setdefault(name, GridState(follows_newest=self.view.kind is Kind.EVENT))
         grid.show(state, columns, self._rows, order, self.last_update.now, self._with_live_stats)
+        self._paint_plots()
+
+    @on(Grid.Moved)
+    def _paint_plots(self) -> None:
+        """Plot the selected model in the lines that the rest of the overview leaves."""
+        if self.view is not OVERVIEW or self.last_update is None:
+            return
+        plots = self.query_one("#plots", Lines)
+        others = [widget for widget in self.screen.query_children(Lines) if widget.display and widget is not plots]
+        height = self.size.height - sum(widget.virtual_size.height for widget in others)
+        model = self.query_one(Grid).chosen
+        plots.show(self.history.draw(model, len(self._rows), self.last_update.now, self.size.width, height))
 
     def _paint_table(self) -> None:
         """Repaint after a change of sorting, filter or columns."""
@@ -316,7 +352,7 @@ class Dashboard(App[str]):
     def _with_live_stats(self, document: Doc) -> Doc:
         return self.board.live_values.with_live_values(self.board.snapshot, document, time.monotonic())
 
-    def _visible_rows(self) -> tuple[Kind, Sequence[Row]]:
+    def _visible_rows(self) -> tuple[Kind | None, Sequence[Row]]:
         is_hidden = self.paused or self.detail is not None or self.last_update is None
         return self.view.kind, () if is_hidden else self.query_one(Grid).on_screen
 
@@ -342,7 +378,7 @@ class Dashboard(App[str]):
     @work(exclusive=True, group="detail", exit_on_error=False)
     async def _follow_detail(self, detail: Detail) -> None:
         """Refresh the detail view with data from the gateway or daemon while it is open."""
-        async for _ in detail.follow_live_data(lambda: self.board.snapshot):
+        async for _ in detail.follow_live_data(lambda: self.board.snapshot, self._get_time):
             if self.detail is not detail:
                 return
             view = self.query_one("#detail", Lines)
@@ -362,11 +398,19 @@ class Dashboard(App[str]):
 
     @on(Grid.Opened)
     def _open_selected(self) -> None:
-        self.action_detail("log" if self.view.name == "Logs" else "page")
+        row = self.query_one(Grid).chosen
+        if row and self.last_update and self.history.open_requests(row, self.last_update.now):
+            self._grid_states.pop(REQUESTS.name, None)
+            self._filter_texts.pop(REQUESTS.name, None)
+            self._show_view()
+        else:
+            self.action_detail({"Logs": "log", "Requests": "why"}.get(self.view.name, "page"))
 
     def action_detail(self, mode: str) -> None:
         kind, name = self._selected
         detail_mode = Mode(mode)
+        if self.view is REQUESTS and name not in self.board.snapshot.streams and detail_mode is not Mode.LOG:
+            detail_mode = Mode.WHY  # the only page of a request that just the history has
         if detail_mode is Mode.LOG and kind is Kind.STREAM and (record := self.board.snapshot.streams.get(name)):
             kind = Kind.GROUP
             name = record.group
@@ -385,17 +429,33 @@ class Dashboard(App[str]):
         if self.detail is not None:
             return self.detail.kind, self.detail.name
         row = self.query_one(Grid).chosen
-        return self.view.kind, row.name if row else ""
+        return self._find_object(row.name) if row else (Kind.GROUP, "")
+
+    def _find_object(self, row_name: str) -> tuple[Kind, str]:
+        return (self.view.kind, row_name) if self.view.kind else self.history.find_object(row_name)
 
     # navigation
     def action_view(self, name: str) -> None:
+        self.history.open_tab(BY_NAME[name])
+        self._show_view()
+
+    def _show_view(self) -> None:
         if self.detail is not None:
             self.close_detail()
-        self.view = BY_NAME[name]
-        self._paint()
+        self._paint_history()
+        if self._complete:
+            self._follow_history()
+
+    def action_groups(self) -> None:
+        self.action_view("overview" if self.view is LOAD else "load")
+
+    def action_minute(self, step: int) -> None:
+        """Select a neighbouring minute of the plots, or with 0 the slowest."""
+        self.history.select_minute(self.query_one(Grid).chosen, step)
+        self._paint_history()
 
     def action_leave(self) -> None:
-        """Go back one step: close the prompt, else the detail view, else clear the filter, else the marks."""
+        """Go back one step: from the prompt, the detail view, a filter, a list of requests, a minute, or the marks."""
         prompt = self.query_one(Prompt)
         if prompt.display:
             prompt.display = False
@@ -406,12 +466,16 @@ class Dashboard(App[str]):
             self._paint()
         elif self._filter_texts.pop(self.view.name, ""):
             self._paint_table()
+        elif self.history.go_back():
+            self._show_view()
         else:
             self.query_one(Grid).forget_marks()
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:
-        """Disable `/` and `:` while an input has the focus or a dialog is open."""
-        return action != "ask" or (len(self.screen_stack) == 1 and not isinstance(self.focused, Input))
+        """Disable `/` and `:` while an input has the focus or a dialog is open, and minutes except in the plots."""
+        if action == "minute" and (self.view is not OVERVIEW or self.detail is not None):
+            return False
+        return action not in ("ask", "minute") or (len(self.screen_stack) == 1 and not isinstance(self.focused, Input))
 
     def action_ask(self, sign: str) -> None:
         self.query_one(Prompt).begin(sign, self._filter_texts.get(self.view.name, "") if sign == FILTER else "")
@@ -448,6 +512,8 @@ class Dashboard(App[str]):
             self.exit()
         elif slash and kind is not None and self.board.find(kind, name) is not None:
             self.open(kind, name, Mode.PAGE)
+        elif name and kind is Kind.STREAM and self.settings.target and self._complete:
+            self.open(kind, stream_of_client_id(name), Mode.WHY)  # the history may have it
         elif slash and kind is not None:
             self.notify(f"{kind.value}/{name} not found", severity="warning", markup=False)
         elif (view := view_of(word, kind)) is not None:
@@ -457,10 +523,7 @@ class Dashboard(App[str]):
 
     def action_sort(self) -> None:
         """Sort by the next column; after the last one, return to the default order."""
-        titles = [
-            "",
-            *(column.title for column in self.view.columns if column.sorts and (self._wide or not column.wide)),
-        ]
+        titles = ["", *(column.title for column in self._columns if column.sorts)]
         order = self._orders.get(self.view.name, SortOrder())
         index = titles.index(order.column) if order.column in titles else 0
         self._orders[self.view.name] = SortOrder(titles[(index + 1) % len(titles)])
@@ -502,26 +565,20 @@ class Dashboard(App[str]):
     def _targets(self) -> list[str]:
         if self.detail is not None:
             return [f"{self.detail.kind.value}/{self.detail.name}"]
-        return [f"{self.view.kind.value}/{row.name}" for row in self.query_one(Grid).marked]
+        objects = [self._find_object(row.name) for row in self.query_one(Grid).marked]
+        return [f"{kind.value}/{name}" for kind, name in objects if name]
 
     def action_act(self, key: str) -> None:
         action: Action = BY_KEY[key]
         kind = self._kind
-        if isinstance(self.focused, Input) or kind not in action.kinds:
+        if isinstance(self.focused, Input) or kind is None or kind not in action.kinds:
             return
         if not self.may_act:
-            self.notify(self._disabled_reason(), severity="warning", markup=False)
+            self.notify(self.settings.explain_disabled(is_locked=self.locked), severity="warning", markup=False)
             return
         targets = self._targets()
         if targets:
             self.push_screen(Dialog(action, kind, targets, self.settings.cluster, self.jobs, self.settings.plain))
-
-    def _disabled_reason(self) -> str:
-        if self.settings.target is None:
-            return "actions are disabled: this is a recording"
-        if self.settings.protected:
-            return "actions are disabled: the context is protected; use the command line"
-        return f"actions are disabled: {'ctrl+l unlocks them' if self.locked else 'the data is stale'}"
 
     def _on_job_output(self, job: Job) -> None:
         if isinstance(self.screen, Dialog):

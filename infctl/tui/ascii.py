@@ -5,7 +5,13 @@ from rich.segment import Segment
 from textual.color import Color
 from textual.filter import LineFilter
 
-_SUBSTITUTES = dict(zip("▁▂▃▄▅▆▇█░…·–—─│╭╮╰╯°\N{NO-BREAK SPACE}", "_.-=+*#@.~.---|++++  ", strict=True))
+_SUBSTITUTES = dict(zip("█░…·–—─│┊╭╮╰╯°\N{NO-BREAK SPACE}", "@.~.---|:++++  ", strict=True))
+# A Braille pattern is a bit for each dot. It becomes a character as high as its top row of dots.
+_BRAILLE = 0x2800
+_DOT_ROWS = ((0b00001001, "#"), (0b00010010, "="), (0b00100100, "-"), (0b11000000, "_"))
+_SUBSTITUTES |= {
+    chr(_BRAILLE + dots): next((character for row, character in _DOT_ROWS if dots & row), " ") for dots in range(256)
+}
 
 
 def ascii_of(text: str) -> str:

@@ -44,7 +44,7 @@ class GridState:
 
 
 class Grid(ScrollView, can_focus=True):
-    """Displays the rows passed to `show`. Posts `Opened` when the user opens one."""
+    """Displays the rows passed to `show`. Posts `Moved` and `Opened` when the user selects or opens one."""
 
     COMPONENT_CLASSES: ClassVar[set[str]] = {"grid--title", "grid--cursor", "grid--good", "grid--warn", "grid--bad"}
     DEFAULT_CSS = """
@@ -70,6 +70,9 @@ class Grid(ScrollView, can_focus=True):
 
     class Opened(Message):
         """The user opened the row under the cursor."""
+
+    class Moved(Message):
+        """The user moved the cursor."""
 
     def __init__(self, *, id: str | None = None) -> None:
         super().__init__(id=id)
@@ -179,6 +182,7 @@ class Grid(ScrollView, can_focus=True):
         at_top = self._cursor_index == 0 and self.state.follows_newest
         self.state.cursor = self.chosen.key if self.chosen is not None and not at_top else None
         self._scroll_to_cursor()
+        self.post_message(self.Moved())
         for row in {before, self._cursor_index}:
             self.refresh(Region(0, row - self.scroll_offset.y + 1, self.size.width, 1))
 

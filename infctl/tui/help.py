@@ -13,10 +13,13 @@ from infctl.view.describe.render import Line
 from infctl.view.wrap import hang
 
 KEYS = (
-    ("1-8", "switch view"),
+    ("1-9, 0", "switch view"),
+    ("g", "switch the overview between its plots and the load of each group"),
     ("arrows, pages", "move (also home and end); left and right scroll columns"),
-    ("enter, d", "describe the selected object; esc goes back"),
-    ("x", "explain why it gets no requests, or why it migrated"),
+    ("left, right, m", "in the plots, select an earlier, a later or the slowest minute"),
+    ("enter", "open the row; of a model, key or minute, list the slowest requests"),
+    ("d", "describe the selected object; esc goes back"),
+    ("x", "explain why it gets no requests, or where a request's time went"),
     ("y", "show its YAML, as in `infctl get -o yaml`"),
     ("l", "show the group's engine log"),
     ("e", "show its events"),

@@ -13,7 +13,7 @@ from textual.strip import Strip
 from infctl.view.describe.render import Line
 
 # Style names used by `infctl.view`; each has a component class below.
-STYLE_NAMES = ("bold", "dim", "red", "green", "yellow", "cyan")
+STYLE_NAMES = ("bold", "dim", "red", "green", "yellow", "cyan", "blue", "magenta")
 
 
 class Lines(ScrollView, can_focus=True):
@@ -27,6 +27,8 @@ class Lines(ScrollView, can_focus=True):
     Lines > .lines--green { color: $success; }
     Lines > .lines--yellow { color: $warning; }
     Lines > .lines--cyan { color: $secondary; }
+    Lines > .lines--blue { color: ansi_blue; }
+    Lines > .lines--magenta { color: ansi_magenta; }
     """
 
     def __init__(self, *, fit: bool = False, id: str | None = None) -> None:

@@ -15,7 +15,7 @@ POLL_SECONDS = 1.0
 
 
 async def poll_visible_rows(
-    board: Board, target: ClusterTarget, rows: Callable[[], tuple[Kind, Sequence[Row]]]
+    board: Board, target: ClusterTarget, rows: Callable[[], tuple[Kind | None, Sequence[Row]]]
 ) -> None:
     """Poll for the visible `rows` until cancelled."""
     while True:

@@ -1,14 +1,16 @@
 """Pure functions that render the header, tabs, stale-data banner and key hints."""
 
+from collections.abc import Iterable, Sequence
+
 from infctl.tui.actions import ACTIONS
 from infctl.tui.feed import FeedUpdate
-from infctl.tui.views import VIEWS
-from infctl.view.describe.render import Line
+from infctl.tui.jobs import Job
+from infctl.tui.views import VIEWS, View
+from infctl.view.describe.render import Line, Span
 from infctl.view.humanize import duration
 from infctl.view.kinds import Kind
 from infctl.view.printable import flat
 
-TABLE_HINTS = ("? help", "/ filter", ": go", "enter open", "s sort", "q quit")
 DETAIL_HINTS = ("esc back", "? help", "x explain", "y yaml", "e events")
 STALE_SECONDS = 5.0  # seconds; a healthy etcd member responds every 1.5 s
 
@@ -57,24 +59,36 @@ def banner(update: FeedUpdate | None) -> list[Line]:
     ]
 
 
-def tab_line(current: str, width: int) -> Line:
-    """Render the tabs, with numbers only if the names do not fit."""
-    is_narrow = sum(len(view.name) + 4 for view in VIEWS) > width
-    spans: list[tuple[str, str]] = []
+def tab_line(current_key: str, width: int) -> Line:
+    """Render the tabs. Where space is short, a name follows its key directly, or is left out."""
+    tight_width = sum(len(view.name) + 2 for view in VIEWS) + 2
+    space = " " if tight_width + 2 * len(VIEWS) <= width else ""
+    spans: list[Span] = []
     for view in VIEWS:
-        is_current = view.name == current
-        text = f"{view.key} {view.name}" if is_current or not is_narrow else view.key
-        spans += [(f"[{text}]" if is_current else f" {text} ", "bold" if is_current else "dim")]
-    return tuple(spans)
+        if view.key == current_key:
+            spans.append((f"[{view.key} {view.name}]", "bold"))
+        else:
+            spans += [(f"{space}{view.key}", "cyan"), (f"{space}{view.name}" if tight_width <= width else "", "dim")]
+        spans.append((" ", ""))
+    return tuple(spans[:-1])
 
 
-def foot(kind: Kind | None, width: int, filter_text: str, *, in_detail: bool) -> list[Line]:
+def job_lines(jobs: Iterable[Job], intents: Sequence[str]) -> list[Line]:
+    """Render the last output line of each command started here, unless an intent already shows its progress."""
+    return [
+        ((f"  {job.arguments[0]}: {flat(job.lines[-1]) if job.lines else 'starting'}", "cyan"),)
+        for job in jobs
+        if not any(" ".join(job.arguments[:2]) in line for line in intents)
+    ]
+
+
+def foot(kind: Kind | None, width: int, filter_text: str, view: View | None) -> list[Line]:
     """Render the key hints and the active filter. Actions have priority when space is short.
 
-    `kind` is None if actions are disabled; `in_detail` means that the detail view is open.
+    `kind` is None if actions are disabled; `view` is None while the detail view is open.
     """
     action_hints = [f"^{action.key[-1]} {action.label}" for action in ACTIONS if kind in action.kinds]
-    hints = list(DETAIL_HINTS if in_detail else TABLE_HINTS)
+    hints = ["? help", *view.hints, "q quit"] if view else list(DETAIL_HINTS)
     if action_hints:
         action_hints.insert(0, "|")
     while len("  ".join(hints + action_hints)) > width and len(hints) > 1:

@@ -40,8 +40,8 @@ SESSIONS: dict[str, str] = {
         ! top groups
         top streams""",
     "dashboard": """
-        dashboard --once
-        ! dashboard --once""",
+        dashboard --once --view load
+        ! dashboard --once --view load""",
     "get": """
         get groups
         ! get groups

@@ -5,13 +5,17 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
 from textual.pilot import Pilot
 
 from infctl.client.connect import ClusterTarget
-from infctl.tui.app import Dashboard, Settings
+from infctl.client.query.history import History
+from infctl.tui.app import Dashboard
 from infctl.tui.feed import Feed
+from infctl.tui.settings import Settings
 from tests.support.clients.stream_client import until
 from tests.tui.fake_cluster import FakeFeed
+from tests.tui.fake_history import FakeHistory
 
 NOWHERE = ClusterTarget(endpoints=("127.0.0.1:9",), cluster="prod", origin="context prod")
 
@@ -42,6 +46,8 @@ class Driver:
                 await asyncio.sleep(0)
             if self.app._exit:
                 return True
+            if "reading the history" in self.app.text:
+                return False
             screen = self.app.screen
             return not (screen._callbacks or screen._layout_required or screen._scroll_required)
 
@@ -73,12 +79,18 @@ async def dashboard(
     *,
     size: tuple[int, int] = (80, 24),
     target: ClusterTarget | None = NOWHERE,
+    history: FakeHistory | None = None,
     **settings: Any,
 ) -> AsyncIterator[Driver]:
-    """Over the written cluster, unless there is another feed."""
-    app = Dashboard(feed or FakeFeed(), Settings(target=target, **settings))
-    async with app.run_test(size=size, notifications=True) as pilot:
-        driver = Driver(app, pilot)
-        await driver.until(lambda: app.last_update is not None, what="a first picture")
-        await driver.settle()
-        yield driver
+    """Over the written cluster and its made-up history, unless there is another feed."""
+    feed = feed or FakeFeed()
+    app = Dashboard(feed, Settings(target=target, **settings))
+    answers = history or FakeHistory(())
+    with pytest.MonkeyPatch.context() as patch:
+        if isinstance(feed, FakeFeed):
+            patch.setattr(History, "_ask", lambda asker, route, **query: answers.ask(asker, route, **query))
+        async with app.run_test(size=size, notifications=True) as pilot:
+            driver = Driver(app, pilot)
+            await driver.until(lambda: app.last_update is not None, what="a first picture")
+            await driver.settle()
+            yield driver

@@ -13,6 +13,9 @@ from textual.app import App
 _FONTS = re.compile(r"\s*@font-face \{[^}]*\}")
 _ID = re.compile(r"terminal-\d+")
 _TEXT = re.compile(r"<text [^>]*>([^<]*)</text>")
+_PLOT = re.compile(
+    r'x="(?P<x>[\d.]+)" (?P<y>y="[\d.]+") textLength="(?P<length>[\d.]+)" (?P<clip>[^>]*)>(?P<text>[^<]*[⠁-⣿][^<]*)<'
+)
 
 
 def picture(app: App[str], name: str, *, light: bool = False) -> str:
@@ -27,7 +30,15 @@ def picture(app: App[str], name: str, *, light: bool = False) -> str:
     finally:
         rich.console.SVG_EXPORT_THEME = before
     svg = _ID.sub(name, _FONTS.sub("", svg)).replace("Generated with Rich", f"Textual {textual.__version__}, Rich")
+    svg = _PLOT.sub(_place_characters, svg)
     return "\n".join(line.rstrip() for line in svg.splitlines() if line.strip()) + "\n"
+
+
+def _place_characters(match: re.Match[str]) -> str:
+    """Put each character in its cell, because browsers take Braille from a font with other widths."""
+    count = len(html.unescape(match["text"]))
+    positions = " ".join(f"{float(match['x']) + n * float(match['length']) / count:.0f}" for n in range(count))
+    return f'x="{positions}" {match["y"]} {match["clip"]}>{match["text"]}<'
 
 
 def _extract_text(svg: str) -> str:

@@ -1,6 +1,7 @@
 """The dashboard on a live cluster of simulated engines: faults, actions and etcd outages."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -74,6 +75,13 @@ async def test_a_killed_rank_and_its_moved_stream_are_shown(cluster: Cluster) ->
         reasons = ("fault: process-exited", "eof: connection closed")
         await driver.until(lambda: any(reason in driver.app.text for reason in reasons), what="why it left")
         task.cancel()
+
+        await driver.press("1")
+        await driver.until(lambda: re.search(r"F \d\d:\d\d group/a process-exited", driver.app.text), what="its mark")
+        await driver.press("enter")
+        await driver.until(lambda: driver.rows == [seen.stream], what="its row in the history")
+        await driver.press("enter")
+        await driver.until("Where its time went")
 
 
 async def test_nodes_are_cordoned_streams_moved_and_cancelled(cluster: Cluster) -> None:

@@ -13,14 +13,15 @@ from infctl.tui.lines import Lines
 from infctl.tui.views import VIEWS
 from tests.tui.driver import dashboard
 from tests.tui.fake_cluster import FakeFeed, ago
+from tests.tui.fake_history import FakeHistory
 
 
 async def test_views_by_number_and_by_name() -> None:
-    async with dashboard(size=(120, 40)) as driver:
+    async with dashboard(size=(120, 40), history=FakeHistory()) as driver:
         for view in VIEWS:
             text = await driver.press(view.key)
             assert f"[{view.key} {view.name}]" in text
-            assert view.columns[0].title in text and driver.rows
+            assert (view.columns[0].title if view.columns else "TOK/S") in text and driver.rows
         await driver.type(":str")
         assert "[5 Streams]" in await driver.press("enter")
         await driver.type(":group/llama-c")

@@ -7,19 +7,23 @@ import pytest
 
 from tests.tui.driver import dashboard
 from tests.tui.fake_cluster import FakeFeed
+from tests.tui.fake_history import FakeHistory
 from tests.tui.screenshots import compare, picture
 
 DOCS = Path(__file__).parents[2] / "docs" / "pictures"
 GOLDEN = Path(__file__).parent / "golden"
 SMALL = (80, 24)
+MEDIUM = (126, 38)
 LARGE = (200, 60)
 
 
 @pytest.mark.parametrize(
     ("name", "keys", "settings"),
     [
-        ("overview", (), {}),
-        ("light", (), {"light": True}),
+        ("overview", ("down",), {"size": MEDIUM}),
+        ("light", ("down", "m"), {"light": True}),
+        ("request", ("down", "m", "enter", "enter"), {}),
+        ("keys", ("0",), {"size": (126, 10)}),
         ("nodes", ("2",), {}),
         ("gpus", ("4",), {}),
         ("streams", ("5",), {}),
@@ -34,7 +38,7 @@ async def test_with_colours(
     name: str, keys: tuple[str, ...], settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("infctl.tui.dialog.plans", lambda *_: [])  # a dry run needs a real cluster
-    async with dashboard(size=SMALL, **settings) as driver:
+    async with dashboard(history=FakeHistory(), **settings) as driver:
         await driver.press(*keys)
         compare(picture(driver.app, name, light=name == "light"), DOCS / f"{name}.svg")
 
@@ -51,7 +55,7 @@ async def test_etcd_outage_with_colours() -> None:
 async def test_without_colours(monkeypatch: pytest.MonkeyPatch) -> None:
     """States are words, and the chosen row is marked."""
     monkeypatch.setenv("NO_COLOR", "1")
-    async with dashboard() as driver:
+    async with dashboard(view="load") as driver:
         svg = picture(driver.app, "no-color")
         compare(svg, GOLDEN / "no-color.svg")
         assert "> llama-a" in driver.app.text and "Draining" in driver.app.text
@@ -60,7 +64,8 @@ async def test_without_colours(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("name", "size", "keys", "settings"),
     [
-        ("large-overview", LARGE, (), {}),
+        ("large-overview", LARGE, ("g",), {}),
+        ("ascii-plots", SMALL, (), {"plain": True, "history": FakeHistory()}),
         ("large-streams", LARGE, ("5", "w"), {}),
         ("large-gpus", LARGE, ("4",), {}),
         ("gateways", SMALL, ("6",), {}),

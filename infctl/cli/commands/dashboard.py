@@ -14,11 +14,15 @@ from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import StoreUnavailable, UsageError
 lazy from infctl.client.connect import ClusterTarget
-lazy from infctl.tui.app import Dashboard, Settings
+lazy from infctl.tui.app import Dashboard
 lazy from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
+lazy from infctl.tui.settings import Settings
 lazy from infctl.view.kinds import nearest
 
-HELP = """Watch and manage nodes, groups, GPUs, streams, gateways, events and logs in the terminal.
+HELP = """Watch and manage the cluster in the terminal.
+
+The first screen plots each model's last hour. Other views show nodes, groups, GPUs, streams, gateways, events, logs,
+and the use of models and keys.
 
 Press `?` for the key bindings. Each action shows the infctl command it will run and asks for confirmation. Without a
 terminal, or with --once, one snapshot is printed as text.
@@ -32,7 +36,7 @@ Examples:
   infctl dashboard --once --view gpus
 """
 
-VIEWS = ("overview", "nodes", "groups", "gpus", "streams", "gateways", "events", "logs")
+VIEWS = ("overview", "load", "nodes", "groups", "gpus", "streams", "gateways", "events", "logs", "models", "keys")
 ONCE_TIMEOUT_S = 10.0
 DEFAULT_SIZE = (120, 50)  # columns and lines when there is no terminal
 

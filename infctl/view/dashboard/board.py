@@ -9,6 +9,7 @@ from infctl.view.dashboard.history import History
 from infctl.view.dashboard.live_values import LiveValues
 from infctl.view.dashboard.row import Row
 from infctl.view.dashboard.row_cache import GpuRows, StreamRows
+from infctl.view.dashboard.usage_rows import Usage
 from infctl.view.documents.changes import DocumentTracker
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
@@ -26,6 +27,7 @@ class Board:
         self.snapshot = Snapshot()
         self.history = History()
         self.live_values = LiveValues()
+        self.usage = Usage()
         self._row_caches: dict[Kind, StreamRows | GpuRows] = {Kind.STREAM: StreamRows(), Kind.GPU: GpuRows()}
         self._trackers = {kind: DocumentTracker(kind, self.snapshot) for kind in Kind if kind not in self._row_caches}
 

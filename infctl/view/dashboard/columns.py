@@ -6,7 +6,7 @@ from datetime import datetime
 from operator import attrgetter
 from typing import Any
 
-from infctl.view.dashboard.sparkline import bar
+from infctl.view.dashboard.plots import bar
 from infctl.view.documents.build import Doc
 from infctl.view.documents.columns import COLUMNS, Column
 from infctl.view.humanize import age, duration, seconds_since, size
@@ -47,6 +47,11 @@ def _format_memory(document: Doc, _: datetime) -> str:
     if gpu is None or gpu.memory_used is None or not total:
         return f"-/{size(total)}"
     return f"{bar(gpu.memory_used / total, _BAR_WIDTH)} {size(gpu.memory_used)}"
+
+
+def _format_utilization(document: Doc, _: datetime) -> str:
+    percent = getattr(document["live"], "utilization", None)
+    return "-" if percent is None else f"{bar(percent / 100, _BAR_WIDTH)} {percent:3}%"
 
 
 def _live_column(title: str, field: str, unit: str, divisor: int = 1) -> Column:
@@ -99,6 +104,7 @@ GPUS = _sort_by_record(
         _GPU["INDEX"],
         _GPU["NAME"],
         _GPU["STATE"],
+        Column("UTIL", _format_utilization, sorts=False),
         Column("MEMORY", _format_memory),
         _live_column("TEMP", "temperature", "°C"),
         _live_column("POWER", "power", "W", 1000),

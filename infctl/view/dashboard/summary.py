@@ -20,12 +20,17 @@ from infctl.view.wrap import hang
 
 _LABEL_WIDTH = 11
 _AGE_WIDTH = 8
+_MIN_ALERT_LINES = 3  # the worst two, and the number of the others
 
 
 def summary_lines(snapshot: Snapshot, now: datetime, width: int, max_lines: int) -> list[Line]:
-    """Return at most `max_lines` lines; the last one counts any alerts that do not fit."""
-    lines: list[Line] = [line for label, text in _list_facts(snapshot) for line in _format_fact(label, text, width)]
+    """Return at most `max_lines` lines; the last one counts any alerts that do not fit. Facts make room for alerts."""
+    facts = [list(_format_fact(label, text, width)) for label, text in _list_facts(snapshot)]
     all_alerts = alerts(snapshot)
+    room_for_facts = max_lines - 1 - min(len(all_alerts), _MIN_ALERT_LINES)
+    lines = [line for fact in facts for line in fact]
+    if len(lines) > room_for_facts:
+        lines = [_shorten_fact(fact, width) for fact in facts[: max(1, room_for_facts)]]
     if not all_alerts:
         return [*lines, (("Alerts".ljust(_LABEL_WIDTH), "bold"), ("none", "green"))][:max_lines]
     critical = sum(alert.tone is Tone.BAD for alert in all_alerts)
@@ -48,6 +53,11 @@ def _format_fact(label: str, text: str, width: int) -> Iterator[Line]:
     head = label.ljust(_LABEL_WIDTH)
     for index, line in enumerate(hang(head, text, " " * _LABEL_WIDTH, width)):
         yield ((head, "bold"), (line[_LABEL_WIDTH:], "")) if index == 0 else ((line, ""),)
+
+
+def _shorten_fact(lines: list[Line], width: int) -> Line:
+    label, (text, style) = lines[0]
+    return lines[0] if len(lines) == 1 else (label, (f"{text[: width - _LABEL_WIDTH - 1]}…", style))
 
 
 def _format_alert(alert: Alert, subject_width: int, now: datetime, width: int) -> Line:

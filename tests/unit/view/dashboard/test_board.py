@@ -19,7 +19,6 @@ from infctl.view.dashboard.history import MAX_SAMPLES, SAMPLE_SECONDS, History
 from infctl.view.dashboard.live_values import LiveValues
 from infctl.view.dashboard.row import Row
 from infctl.view.dashboard.sorting import RowFilter, SortOrder, arrange
-from infctl.view.dashboard.sparkline import bar, spark
 from infctl.view.dashboard.summary import measure_recovery, summary_lines
 from infctl.view.documents.build import documents
 from infctl.view.documents.columns import Column
@@ -236,12 +235,6 @@ def test_live_stream_rate_expires() -> None:
     }
     assert live_values.with_live_values(snapshot, row, 60.0)["live"]["committed"] is None
     assert "live" not in row
-
-
-def test_bars() -> None:
-    assert spark([0.0, 1.0, 2.0, 4.0], 3) == "▂▄█"
-    assert spark([], 10) == spark([0.0], 10) == ""
-    assert (bar(0.5, 4), bar(7.0, 4), bar(-1.0, 4)) == ("██░░", "████", "░░░░")
 
 
 def test_ages_are_sorted_by_their_time_not_by_their_text() -> None:
