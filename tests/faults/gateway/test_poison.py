@@ -447,3 +447,15 @@ async def test_only_a_crash_is_blamed_on_a_request_while_the_daemon_was_down(tmp
         (fault,) = await cluster.faults()
         assert "while the daemon was down" in fault.evidence
         assert ("stream.suspected" in cluster.log("gateway")) == (number == signal.SIGSEGV)
+
+
+@pytest.mark.simulated
+async def test_every_report_counts_the_request_that_crashed_the_only_engine(tmp_path: Path) -> None:
+    async with running(tmp_path, ("a",), tp=1, sim=SIM, pool={"launchWaitSeconds": 200}) as cluster:
+        assert (await watch(cluster.url, BAD_REQUEST)).error["type"] == "unavailable"
+        await asyncio.sleep(3)
+        (fault,) = await cluster.faults()
+        _, description, _ = await cluster.cli("describe", "group/a")
+        assert "exit code 1: RuntimeError at attention_rank.py:" in description and "poisonous" not in description
+        _, explanation, _ = await cluster.cli("explain", f"fault/{fault.fault_id}")
+        assert "1 affected, 0 resumed, 1 failed" in explanation

@@ -72,9 +72,9 @@ class IntentHandlers:
 
     def groups_on_gpu(self, intent: Intent) -> list[str]:
         """Return this node's groups among those that the drain of a GPU lists. Their names may have been reused."""
-        created_at = intent.parameters.get("groups", {})
+        listed = intent.parameters.get("groups", {}).items()
         specs = self._context.cluster.specs
-        return [group for group, (spec, _) in sorted(specs.items()) if created_at.get(group) == spec.created_at]
+        return [group for group, created_at in listed if group in specs and specs[group][0].created_at == created_at]
 
     def may_lift_hold(self, group: str, intent: Intent) -> bool:
         """Check that this daemon may lift the hold: as owner, or as the target if the owner is not an executor."""
