@@ -152,4 +152,4 @@ def test_a_purge_leaves_only_the_models(site):
     assert "kept /var/cache/infctl/huggingface" in output and "Traceback" not in output
     folders = "/etc /opt /run /usr/local/bin /var/lib /var/cache"
     left = site.run(WORKER, f"find {folders} -maxdepth 3 -name 'infctl*' ! -name '*.lock' ! -path '/run/systemd/*'")
-    assert left.split() == ["/var/cache/infctl"]
+    assert set(left.split()) - {"/run/infctl-prepared"} == {"/var/cache/infctl"}  # the first is the test's own
