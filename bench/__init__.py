@@ -11,6 +11,7 @@ MODULES = {
     "frames": "bench.gateway.frames",
     "gateway": "bench.gateway.overhead",
     "gpu": "bench.node.gpu",
+    "history": "bench.gateway.history",
     "journal_roles": "bench.cluster.journal_roles",
     "kv_read": "bench.engine.kv_read",
     "kv_store": "bench.engine.kv_store",

@@ -44,6 +44,7 @@ BENCHMARKS = (
     "serve",
     "standby",
     "request_cost",
+    "history",
     "workers",
     "serve_moves",
     "wake_up",
