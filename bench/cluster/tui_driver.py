@@ -109,10 +109,10 @@ def resident_mib() -> int:
 
 def time_keys(app: Driven) -> list[tuple[str, float, float]]:
     timings = []
-    for view in "12345678":
-        timings += [(f"{view} open", *time_key(app, view, "view"))] if app.view.key != view else []
+    for view in "g2345678":  # the made-up gateways have no history to plot
+        timings += [(f"{view} open", *time_key(app, view, "view"))] if view != "g" or app.view.name != "Load" else []
         timings += [(f"{view} down", *time_key(app, DOWN, "cursor")) for _ in range(3)]
-        timings += [(f"{view} page", *time_key(app, PAGE_DOWN, "cursor")) for _ in range(2)] if view in "12345" else []
+        timings += [(f"{view} page", *time_key(app, PAGE_DOWN, "cursor")) for _ in range(2)] if view in "g2345" else []
         timings += [(f"{view} home", *time_key(app, HOME, "cursor"))]
         timings += [(f"{view} sort", *time_key(app, "s", "order"))]
         timings += [(f"{view} ask", *time_key(app, "/", "asks"))]
@@ -139,4 +139,4 @@ def time_key(app: Driven, key: str, aspect: str) -> tuple[float, float]:
 STARTED = float(sys.argv[3]) if __name__ == "__main__" else 0.0
 if __name__ == "__main__":
     dashboard_app.Dashboard = Driven  # type: ignore[misc, assignment]
-    main(["dashboard"])
+    main(["dashboard", "--view", "load"])

@@ -155,10 +155,8 @@ class Dashboard(App[str]):
                 asyncio.get_running_loop().add_signal_handler(number, lambda: self.exit(return_code=143))
 
     def on_resize(self) -> None:
-        if state := self._grid_states.get(OVERVIEW.name):
-            state.widths.clear()
         if self.last_update is not None:
-            self.call_later(self._paint)
+            self.call_later(self._paint_history)
 
     # rendering
     @work(exclusive=True, group="feed", exit_on_error=False)
@@ -195,6 +193,8 @@ class Dashboard(App[str]):
         return self.last_update.now
 
     def _paint_history(self) -> None:
+        if state := self._grid_states.get(OVERVIEW.name):
+            state.widths.clear()  # its columns share the screen, so they must also shrink
         self._all_rows = None
         self._paint()
 

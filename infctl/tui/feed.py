@@ -82,13 +82,14 @@ class ClusterFeed:
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(MAX_WAIT_SECONDS):
                             # gateways publish their load constantly, which alone does not justify an early update
-                            while live.outage == away and all(parts[0] == "gateways" for parts in changed):
+                            while live.outage == away and all(map(_is_load_report, changed)):
                                 changed |= await live.next_changes()
                     if not live.missing:
                         await polled.wait()  # `--once` prints the first complete update
                     now = datetime.now().astimezone()
                     if recorder is not None:
                         recorder.mark(now, live.snapshot.revision, live.outage, tuple(sorted(live.missing)))
+                    missing = frozenset(live.missing)
                     started_at = time.monotonic()
                     cpu_before = time.process_time()
                     yield FeedUpdate(
@@ -98,17 +99,22 @@ class ClusterFeed:
                         age=_age_of(live),
                         away=live.outage,
                         request_store_away=live.request_store_away,
-                        missing=frozenset(live.missing),
+                        missing=missing,
                         etcd=etcd[0],
                     )
                     elapsed = time.monotonic() - started_at
                     cpu_seconds = time.process_time() - cpu_before
                     pause = max(0.0, MIN_INTERVAL_SECONDS - elapsed, cpu_seconds / MAX_CPU_SHARE - elapsed)
-                    # update rarely during the initial load, which each update slows down
-                    await asyncio.sleep(LOADING_INTERVAL_SECONDS if live.missing else pause)
+                    if missing:  # update rarely during the initial load, which each update slows down
+                        pause = LOADING_INTERVAL_SECONDS if live.missing else 0.0
+                    await asyncio.sleep(pause)
             finally:
                 if recorder is not None:
                     recorder.close()
+
+
+def _is_load_report(parts: Parts) -> bool:
+    return parts[0] == "gateways" and len(parts) > 1
 
 
 def _age_of(live: LiveSnapshot) -> float | None:

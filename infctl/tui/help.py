@@ -75,4 +75,4 @@ class Help(ModalScreen[None]):
 
     def _show(self) -> None:
         lines = self.query_one(Lines)
-        lines.show(help_lines(lines.size.width))
+        lines.show(help_lines(lines.scrollable_content_region.width))

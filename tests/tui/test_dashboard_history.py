@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from infctl.client.query.history import History
 from infctl.store.records.history import HistoryAnswer
@@ -60,6 +61,14 @@ async def test_without_a_history_the_overview_shows_the_groups(monkeypatch: pyte
         history.is_away = True
         await driver.until("as of 09:30:00")
         assert "Tokens/s" in driver.app.text
+
+
+async def test_twenty_long_names_differ_on_a_small_screen() -> None:
+    rows = [replace(make_requests()[0], model=f"meta-llama/Llama-{size}B-Instruct-FP8") for size in range(10, 30)]
+    async with dashboard(history=FakeHistory(rows)) as driver:
+        text = await driver.press("end", "up")
+        assert "meta-llama/Llama-29B-Instruct-FP8 at 09:29" in text and "ERRORS" in text
+        assert driver.rows == ["Llama-29B-Instruct-…", "qwen"]
 
 
 class _OneFrozen(FakeHistory):

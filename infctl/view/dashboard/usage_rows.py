@@ -24,7 +24,7 @@ from infctl.view.dashboard.row import Row
 from infctl.view.documents.build import Doc
 from infctl.view.documents.columns import Column
 from infctl.view.history.requests import REQUEST_COLUMNS, request_view
-from infctl.view.humanize import age, short, some_of
+from infctl.view.humanize import age, some_of
 from infctl.view.models.base import as_document
 from infctl.view.state.snapshot import Snapshot
 
@@ -87,8 +87,15 @@ def list_last_hour_columns(rows: Iterable[Row], hour: LastHour, minute_ms: int |
 
         return Column(metric.column, cell, sort_by=lambda d: hour.measure(d["metadata"]["name"], metric)[index])
 
-    name = Column("MODEL", lambda d, _: short(name_model(d["metadata"]["name"]), name_width))
+    name = Column("MODEL", lambda d, _: _fit_name(name_model(d["metadata"]["name"]), name_width))
     return [name, *map(make_column, METRICS)]
+
+
+def _fit_name(name: str, width: int) -> str:
+    """Leave out the organisation first and then the end, because family and size tell models apart."""
+    if len(name) > width:
+        name = name.rpartition("/")[2]
+    return name.ljust(width) if len(name) <= width else f"{name[: width - 1]}…"
 
 
 def _summarise(parts: Iterable[Sums]) -> dict[str, float | None]:

@@ -22,6 +22,7 @@ from infctl.view.dashboard.sorting import RowFilter, SortOrder, arrange
 from infctl.view.dashboard.summary import measure_recovery, summary_lines
 from infctl.view.documents.build import documents
 from infctl.view.documents.columns import Column
+from infctl.view.gpu.sample import LiveGpu
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
@@ -235,6 +236,12 @@ def test_live_stream_rate_expires() -> None:
     }
     assert live_values.with_live_values(snapshot, row, 60.0)["live"]["committed"] is None
     assert "live" not in row
+
+
+def test_utilization_is_a_bar_or_unknown() -> None:
+    cell = next(column.cell for column in GPUS if column.title == "UTIL")
+    samples = (LiveGpu(0, "0", utilization=75), LiveGpu(0, "0", utilization=0), LiveGpu(0, "0"), None)
+    assert [cell({"live": sample}, NOW) for sample in samples] == ["██████░░  75%", "░░░░░░░░   0%", "-", "-"]
 
 
 def test_ages_are_sorted_by_their_time_not_by_their_text() -> None:
