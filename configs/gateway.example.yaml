@@ -41,12 +41,15 @@ maxTopLogprobs: 256                 # alternatives for each token
 # maxBodyBytes: 33554432            # larger bodies get a 413; default: 8 MiB, or 24 bytes a token of the longest context
 mediaUrlHosts: []                   # sources of media: cdn.example.com, "*.example.com", "@public", "file:///photos"
 # accessLog: /var/log/infctl-gateway/access.log   # one JSON line for each request; default: none
+history:                            # of requests and events, in stateDir
+  retentionDays: 30                 # 0 turns it off
+  maxBytes: 4294967296
 # corsOrigins: [https://chat.example.com]   # web pages that may call the gateway; "*": all; default: none
 keepAliveSeconds: 15                # send a keep-alive after this much silence, so that proxies keep the stream open
 streamIds: on-request               # SSE event ids and comments only for clients that ask; if absent: always
 # defaultModel: llama-3.1-8b        # for requests that name no model; default: the only one
 # acceptAnyModel: true              # serve unknown model names with the default model, as SGLang does
-stateDir: /var/lib/infctl/gateway   # the routing snapshot (mode 0600: it holds the engines' keys)
+stateDir: /var/lib/infctl/gateway   # the history, and the routing snapshot (mode 0600: it holds the engines' keys)
 logLevel: info                      # debug, info, warning or error; reloaded on SIGHUP
 snapshotMaxAgeSeconds: 900          # oldest snapshot to use if etcd is down at start-up; 0: use none
 

@@ -21,4 +21,4 @@ listen: "127.0.0.1:8080"            # clients; any other address needs keysFile 
 mediaUrlHosts: []                   # hosts whose URLs clients may send as media, see docs/operate/security.md
 streamIds: on-request               # SSE ids only for clients that ask for them; some clients fail on them
 admin: "127.0.0.1:8081"             # operators, read only; any other address needs adminTokenFile
-stateDir: /var/lib/infctl/gateway   # the routing snapshot; if changed, rerun infctl-noded install --gateway
+stateDir: /var/lib/infctl/gateway   # history and routing snapshot; if changed, rerun infctl-noded install --gateway
