@@ -85,7 +85,7 @@ Examples:
 LEAVE = """Clean up a host that was removed.
 
 Run `infctl delete node/NAME` first. This stops the host's engines and services, and deletes its keys, configuration and
-etcd data. Models stay, and so does the folder of snapshots, with the CA's key that a restore needs.
+etcd data. Models and the request history stay, and so do the snapshots, with the CA's key that a restore needs.
 
 On the last control host, it takes a snapshot and ends the cluster. That is refused while the cluster has other hosts.
 

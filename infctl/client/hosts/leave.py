@@ -35,6 +35,7 @@ from infctl.view.state.snapshot import Snapshot
 
 _READ_SECONDS = 10.0  # longer than an election of etcd's leader
 _FORCE_HINT = "add --force to leave anyway"
+GATEWAY_STATE = Path("/var/lib/infctl/gateway")
 
 
 async def plan_leave(state: HostState, *, force: bool) -> list[str]:
@@ -97,7 +98,7 @@ def _list_losses(state: HostState, others: list[Identity], snapshot: Snapshot) -
 
 
 async def leave(state: HostState, on_progress: Callable[[str], None], *, force: bool) -> None:
-    """Snapshots are set aside; models and caches stay. Raises InfctlError or OSError."""
+    """Snapshots are set aside; models, caches and the request history stay. Raises InfctlError or OSError."""
     if state.is_control and not state.other_controls and not state.unfinished:
         await _take_last_snapshot(state, on_progress, force=force)
     state.unfinished = "leave"
@@ -118,7 +119,10 @@ async def leave(state: HostState, on_progress: Callable[[str], None], *, force: 
     folders = [Path(NodeDefaults.state_dir), Path(NodeDefaults.run_dir), settings_files.FILES]
     if state.is_control:
         data = etcd_member.DATA
-        folders += [Path("/var/lib/infctl/gateway"), etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
+        folders += [GATEWAY_STATE / "tokenizers", etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
+        for path in GATEWAY_STATE.glob("*"):
+            if not path.is_dir() and not path.name.startswith("history-"):
+                path.unlink()
         _set_snapshots_aside(on_progress)
         remove_context(state.cluster.name, Path(state.contexts_file))
     for folder in folders:
