@@ -459,3 +459,6 @@ async def test_every_report_counts_the_request_that_crashed_the_only_engine(tmp_
         assert "exit code 1: RuntimeError at attention_rank.py:" in description and "poisonous" not in description
         _, explanation, _ = await cluster.cli("explain", f"fault/{fault.fault_id}")
         assert "1 affected, 0 resumed, 1 failed" in explanation
+        assert "0 of 1 streams resumed, 1 failed" in explanation
+        _, objectives, _ = await cluster.cli("slo")
+        assert " 1 stream " in next(line for line in objectives.splitlines() if line.startswith("recoveryGoodput"))

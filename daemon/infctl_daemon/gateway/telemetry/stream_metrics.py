@@ -89,8 +89,21 @@ class StreamMetrics(StreamObserver):
             self._on_resumed(stream, event)
         elif event.kind == "stream.failed":
             self._log("debug" if event.cause in _DEBUG_CAUSES else "warning", stream, event, recovery_action="end")
+            if event.launch and event.cause in (ErrorType.UNAVAILABLE, ErrorType.POISON):
+                self._on_failed_with_launch(stream, event)
         else:
             self._log("debug", stream, event)
+
+    def _on_failed_with_launch(self, stream: Stream, event: ev.Announce) -> None:
+        """Count a stream that was not sent again under its last launch, whose fault its event names."""
+        break_kind = stream.state.cause
+        if break_kind in ev.OWN_BREAKS:
+            return
+        if (move := self._moves.get(stream.id)) is not None:
+            self._moves[stream.id] = _Migration("replay", event.launch, break_kind, move.since)
+        elif not _is_unrecoverable(stream):
+            _, cause = self._classify_fault(_Migration("replay", event.launch, break_kind, 0.0))
+            self.impacts.ended(event.launch, cause, stream.state.committed)
 
     def _on_resumed(self, stream: Stream, event: ev.Announce) -> None:
         attempt = stream.attempt
