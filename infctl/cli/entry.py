@@ -24,6 +24,7 @@ _JSON_WORDS = frozenset({"-ojson", "-o=json", "--output=json", "--json", "-ojson
 def main(argv: Sequence[str] | None = None) -> None:
     if isinstance(sys.stdout, TextIOWrapper):  # JSON must be UTF-8, whatever the locale
         sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
+    sys.modules["httpx._main"] = None  # type: ignore[assignment]  # its own command line takes 70 ms to import
     _exit_now(run(list(sys.argv[1:] if argv is None else argv)))
 
 

@@ -3,10 +3,12 @@
 Times are Unix milliseconds, and a period is named by its start.
 """
 
-import math
+from bisect import bisect
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 
+from infctl.store.histogram import add_histogram, add_sample
 from infctl.store.records.history import RUNNING, RequestRow, Sums
 from infctl.store.stamp import ms_of
 
@@ -15,7 +17,6 @@ HOUR = 60 * MINUTE
 DAY = 24 * HOUR
 # How long the sums of each period are kept: minutes for "yesterday" in any time zone, and the rest for a year's report.
 RETENTION = {DAY: 400 * DAY, HOUR: 400 * DAY, MINUTE: 3 * DAY}
-BUCKET_GROWTH = 1.1  # so a percentile is within 5 %
 
 type SumsTable = defaultdict[tuple[int, str, str], Sums]  # by period, key and model
 
@@ -45,9 +46,9 @@ def _add_request(sums: Sums, row: RequestRow) -> None:
     sums.cached_tokens += row.cached_tokens
     sums.output_tokens += row.output_tokens
     if row.ttft_ms is not None:
-        _add_sample(sums.ttft, row.ttft_ms)
+        add_sample(sums.ttft, row.ttft_ms)
     if row.outcome == "completed":
-        _add_sample(sums.duration, row.duration_ms)
+        add_sample(sums.duration, row.duration_ms)
         return
     sums.running += row.outcome == RUNNING
     sums.failed += row.outcome == "failed"
@@ -68,21 +69,6 @@ def _share_by_minute(start_ms: float, length_ms: int) -> Iterator[tuple[int, flo
         minute += MINUTE
 
 
-def _add_sample(histogram: dict[int, int], milliseconds: int) -> None:
-    bucket = round(math.log(max(1, milliseconds), BUCKET_GROWTH))
-    histogram[bucket] = histogram.get(bucket, 0) + 1
-
-
-def percentile_ms(histogram: dict[int, int], percent: float) -> float | None:
-    """Return None if there is no sample."""
-    samples_left = sum(histogram.values()) * percent / 100
-    for bucket in sorted(histogram):
-        samples_left -= histogram[bucket]
-        if samples_left <= 0:
-            return BUCKET_GROWTH**bucket
-    return None
-
-
 def add_sums(total: Sums, part: Sums) -> None:
     total.requests += part.requests
     total.running += part.running
@@ -95,25 +81,34 @@ def add_sums(total: Sums, part: Sums) -> None:
     total.output_tokens += part.output_tokens
     total.generated_tokens += part.generated_tokens
     total.queued_ms += part.queued_ms
-    for histogram, other in ((total.ttft, part.ttft), (total.duration, part.duration)):
-        for bucket, count in other.items():
-            histogram[bucket] = histogram.get(bucket, 0) + count
+    add_histogram(total.ttft, part.ttft)
+    add_histogram(total.duration, part.duration)
 
 
+@dataclass(slots=True)
 class UsageTable:
-    """Sums from `since_ms` to `until_ms`, for each `step` (0: all in one) and whichever of key and model is in `by`."""
+    """Sums from `since_ms` to `until_ms`, for whichever of key and model is in `by`, and for each `step`.
 
-    def __init__(self, since_ms: int, until_ms: int, step: int, by: Collection[str]) -> None:
-        self.since_ms = since_ms
-        self.until_ms = until_ms
-        self.step = step
-        self.by = by
-        self.sums: SumsTable = defaultdict(Sums)
+    With a step of 0, the only periods begin at `since_ms` and at each of the ascending `splits`, such as midnights.
+    """
+
+    since_ms: int
+    until_ms: int
+    step: int
+    by: Collection[str]
+    splits: Sequence[int] = ()
+    sums: SumsTable = field(default_factory=lambda: defaultdict(Sums))
 
     def add(self, period: int, key: str, model: str, sums: Sums) -> None:
         if self.since_ms <= period < self.until_ms:
-            start = floor_to(period, self.step) if self.step else self.since_ms
+            start = self._find_start(period)
             add_sums(self.sums[start, key if "key" in self.by else "", model if "model" in self.by else ""], sums)
+
+    def _find_start(self, period: int) -> int:
+        if self.step:
+            return floor_to(period, self.step)
+        splits_before = bisect(self.splits, period)
+        return self.splits[splits_before - 1] if splits_before else self.since_ms
 
     def add_rows(self, rows: Iterable[RequestRow]) -> None:
         for labels, sums in sum_by_minute(rows).items():

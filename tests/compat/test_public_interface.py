@@ -82,6 +82,9 @@ def released(release):
     del interface["metrics"]["infctl_gateway_head_starts"]  # withdrawn
     for section, subject, fact in WITHDRAWN.get(release.version, ()):
         interface[section][subject].remove(fact)
+    # Its default is still `running`, except with the new --since.
+    for command in ("cancel", "migrate", "streams ls"):
+        interface["commands"][f"infctl {command} --state"].remove("default running")
     for subject in list(interface["stored_records"]):
         if subject.partition("[")[0].removesuffix(".*") in UNREAD_FIELDS:
             del interface["stored_records"][subject]

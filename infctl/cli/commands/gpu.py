@@ -56,7 +56,8 @@ Examples:
 """
 EVENTS = """Show the timeline of a GPU's faults and their effects on ranks, groups and streams, oldest first.
 
-It includes events about the GPU and events that carry the ID of one of its findings. Events are kept for a few minutes.
+It includes events about the GPU and events that carry the ID of one of its findings. For those from more than a few
+minutes ago, use `infctl events --since`.
 
 \b
 Examples:
@@ -146,9 +147,8 @@ async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, clus
     if rows:
         print_cells(("AT", "KIND", "SUBJECT", "MESSAGE"), rows, headers=not no_headers, flex=True)
     else:
-        io.err(
-            f"no events for gpu/{gpu.name}{f' with fault {fault}' if fault else ''}; events expire after a few minutes"
-        )
+        with_fault = f" with fault {fault}" if fault else ""
+        io.err(f"no events for gpu/{gpu.name}{with_fault} in the last minutes; see infctl events --since 1d")
 
 
 def clear(

@@ -21,7 +21,7 @@ from infctl.domain.errors import PartialFailure, UsageError
 from infctl.store.stamp import now_ms
 from infctl.store.usage_sums import HOUR, UsageTable
 from infctl.view.history.merge import format_time, round_period
-from infctl.view.history.usage import CSV_FIELDS, DIMENSIONS, PERIOD_FORMATS, csv_row, usage_table, usage_views
+from infctl.view.history.usage import CSV_FIELDS, DIMENSIONS, csv_row, list_midnights, usage_table, usage_views
 from infctl.view.models.base import as_document
 from infctl.view.models.resources import as_list
 
@@ -92,7 +92,11 @@ async def _read(
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         history = History((await read_prefixes(store, keys, ("gateways",))).gateways, cluster_target)
-    table = await history.sum_usage(since_ms, until_ms, HOUR if PERIOD_FORMATS.keys() & fields else 0, fields)
+    if "hour" in fields:
+        table = await history.sum_usage(since_ms, until_ms, HOUR, fields)
+    else:
+        midnights = list_midnights(since_ms, until_ms, now_ms()) if "day" in fields else []
+        table = await history.sum_usage(since_ms, until_ms, 0, fields, midnights)
     history.check_answered()
     return history, table
 

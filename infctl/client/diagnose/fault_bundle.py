@@ -11,6 +11,7 @@ from infctl import __version__
 from infctl.client.api.daemon import open_daemon
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.incidents import FETCH_TIMEOUT_S, fetch, fetch_all
+from infctl.client.query.history import read_fault_events
 from infctl.client.state.read import EVERYTHING, list_missing, read_available
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
 from infctl.store.records.cluster import NodeLease
@@ -27,8 +28,9 @@ async def collect_fault(cluster_target: ClusterTarget, name: str) -> Files:
     """Collect the files for a fault id. Raises NotFound, StoreError or ConfigError."""
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_available(store, keys, EVERYTHING)
+    snapshot.events = await read_fault_events(snapshot, cluster_target, name) | snapshot.events
     if not is_known(snapshot, name):
-        raise NotFound(f"fault/{name} not found", hint="notices and events expire after a few minutes: infctl events")
+        raise NotFound(f"fault/{name} not found", hint="infctl events --since 7d")
     redactor = BundleRedactor()
     fault = fault_files(snapshot, name, datetime.now(UTC), redactor)
     missing = list_missing(snapshot)

@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from urllib.parse import urlencode
@@ -63,10 +63,15 @@ class History:
         """Return the requests with this id, newest first. There are several only if clients chose it."""
         return sorted(list_requests(await self._ask("requests", id=name)), key=SORT_KEYS["age"], reverse=True)
 
-    async def sum_usage(self, since_ms: int, until_ms: int, step_ms: int, by: Collection[str]) -> UsageTable:
+    async def sum_usage(
+        self, since_ms: int, until_ms: int, step_ms: int, by: Collection[str], splits: Sequence[int] = ()
+    ) -> UsageTable:
         """The times are from `round_period`. `step_ms` is 0, a minute or an hour; `by` may have "key" and "model"."""
-        answers = await self._ask_about_period("usage", since_ms, until_ms, step_ms=step_ms, by=",".join(by))
-        table = UsageTable(since_ms, until_ms, step_ms, by)
+        split_minutes = ",".join(str(split // MINUTE) for split in splits)
+        answers = await self._ask_about_period(
+            "usage", since_ms, until_ms, step_ms=step_ms, split_minutes=split_minutes, by=",".join(by)
+        )
+        table = UsageTable(since_ms, until_ms, step_ms, by, splits)
         for answer in answers:
             for start_ms, key, model, sums in answer.sums:
                 table.add(max(since_ms, start_ms), key, model, sums)  # the first hour may have begun earlier

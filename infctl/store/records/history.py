@@ -66,7 +66,7 @@ class Sums(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The requests that started in a period. `failed` includes those that were `cut`.
 
     `generated_tokens` and `queued_ms` count what happened during the period instead, whenever its request started.
-    `ttft` and `duration` are histograms (`store.usage_sums`); the second has only completed requests.
+    `ttft` and `duration` are histograms (`store.histogram`); the second has only completed requests.
     """
 
     requests: int = 0
@@ -80,8 +80,8 @@ class Sums(msgspec.Struct, kw_only=True, omit_defaults=True):
     output_tokens: int = 0
     generated_tokens: float = 0.0
     queued_ms: float = 0.0
-    ttft: dict[int, int] = {}
-    duration: dict[int, int] = {}
+    ttft: list[int] = []
+    duration: list[int] = []
 
 
 class Gap(msgspec.Struct, frozen=True):

@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from infctl.domain import causes
+from infctl.store.histogram import percentile_ms
 from infctl.store.records.cluster import EventRecord
 from infctl.store.records.history import Sums
 from infctl.store.stamp import ms_of
-from infctl.store.usage_sums import MINUTE, UsageTable, add_sums, floor_to, percentile_ms
+from infctl.store.usage_sums import MINUTE, UsageTable, add_sums, floor_to
 from infctl.view.dashboard.plots import Values
 from infctl.view.humanize import latency
 from infctl.view.printable import flat

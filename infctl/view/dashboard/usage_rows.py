@@ -6,9 +6,10 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
+from infctl.store.histogram import percentile_ms
 from infctl.store.records.history import RequestRow, Sums
 from infctl.store.stamp import text_of
-from infctl.store.usage_sums import HOUR, UsageTable, add_sums, floor_to, percentile_ms
+from infctl.store.usage_sums import HOUR, UsageTable, add_sums, floor_to
 from infctl.view.dashboard.last_hour import (
     ALL_MODELS,
     METRICS,

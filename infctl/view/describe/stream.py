@@ -109,7 +109,5 @@ def _advise(ctx: PageContext, page: Page, stream: StreamRecord, live: bool) -> N
         if stream.group:
             page.step("See what happened to the worker:", "infctl describe", f"group/{stream.group}")
     elif stream.migrations and live:
-        whereabouts = (
-            "are in the events above" if page.events else "have expired; events are retained for a few minutes"
-        )
+        whereabouts = "are in the events above" if page.events else "have expired from etcd; see infctl explain"
         page.step(f"Details of its earlier workers {whereabouts}.")

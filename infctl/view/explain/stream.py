@@ -216,7 +216,7 @@ def _candidate_rows(ctx: PageContext, record: StreamRecord) -> list[tuple[str, s
         blocking = [signal for signal in signals(snapshot, group) if not signal.partial]
         reason = ""
         if endpoint is None or blocking:
-            reason = f"{blocking[0].name}: {blocking[0].detail}" if blocking else "it has no endpoint"
+            reason = blocking[0].summary if blocking else "it has no endpoint"
         elif endpoint.launch == record.launch:
             reason = "the stream is already there"
         elif endpoint.role == Role.PREFILL:

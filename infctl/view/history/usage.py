@@ -3,18 +3,21 @@
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from datetime import datetime
+from datetime import datetime, time, timedelta
+from itertools import pairwise
 from typing import Any
 
+from infctl.store.histogram import Histogram, percentile_ms
 from infctl.store.records.history import Sums
 from infctl.store.stamp import text_of
-from infctl.store.usage_sums import UsageTable, add_sums, percentile_ms
+from infctl.store.usage_sums import DAY, RETENTION, UsageTable, add_sums
+from infctl.view.history.merge import round_period
 from infctl.view.humanize import latency
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 
-PERIOD_FORMATS = {"hour": "%Y-%m-%d %H:%M%z", "day": "%Y-%m-%d"}  # the offset tells apart an hour that comes twice
-DIMENSIONS = (*PERIOD_FORMATS, "key", "model")
+_PERIOD_FORMATS = {"hour": "%Y-%m-%d %H:%M%z", "day": "%Y-%m-%d"}  # the offset tells apart an hour that comes twice
+DIMENSIONS = (*_PERIOD_FORMATS, "key", "model")
 _COUNTS = {
     "REQUESTS": "requests",
     "FAILED": "failed",
@@ -79,12 +82,23 @@ class UsageView(View, frozen=True, kw_only=True, tag_field="kind", tag="Usage"):
 CSV_FIELDS = UsageStatusView.__struct_encode_fields__
 
 
+def list_midnights(since_ms: int, until_ms: int, now_ms: float) -> list[int]:
+    """Return the local midnights within a period, as exactly as the sums allow."""
+    today = datetime.combine(datetime.fromtimestamp(now_ms / 1000), time())
+    midnights = (today - timedelta(days=days) for days in range(RETENTION[DAY] // DAY, -1, -1))
+    rounded = (round_period(midnight.timestamp() * 1000, None, now_ms)[0] for midnight in midnights)
+    return [midnight for midnight in rounded if since_ms < midnight < until_ms]
+
+
 def usage_views(table: UsageTable, by: Collection[str], now_ms: float) -> list[UsageView]:
     """Return a view for each combination of `by`: in the order of time, and then the heaviest first."""
     totals: dict[tuple[str | None, ...], Sums] = defaultdict(Sums)
+    ends = dict(pairwise((table.since_ms, *table.splits, min(table.until_ms, now_ms))))
     for (start_ms, key, model), sums in table.sums.items():
-        start = datetime.fromtimestamp(start_ms / 1000).astimezone()
-        labels = {name: start.strftime(pattern) for name, pattern in PERIOD_FORMATS.items() if name in by}
+        # a day is named after its middle, because a midnight may have been rounded down
+        moment_ms = start_ms if table.step else (start_ms + ends[start_ms]) / 2
+        moment = datetime.fromtimestamp(moment_ms / 1000).astimezone()
+        labels = {name: moment.strftime(pattern) for name, pattern in _PERIOD_FORMATS.items() if name in by}
         labels |= {"key": key, "model": model}
         add_sums(totals[tuple(labels[name] if name in by else None for name in DIMENSIONS)], sums)
     since = text_of(table.since_ms)
@@ -125,10 +139,10 @@ def usage_views(table: UsageTable, by: Collection[str], now_ms: float) -> list[U
 
 def _sort_key(total: tuple[tuple[str | None, ...], Sums]) -> tuple[object, ...]:
     labels, sums = total
-    return *labels[: len(PERIOD_FORMATS)], -sums.prompt_tokens - sums.output_tokens, labels
+    return *labels[: len(_PERIOD_FORMATS)], -sums.prompt_tokens - sums.output_tokens, labels
 
 
-def percentile_seconds(histogram: dict[int, int], percent: float) -> float | None:
+def percentile_seconds(histogram: Histogram, percent: float) -> float | None:
     milliseconds = percentile_ms(histogram, percent)
     return None if milliseconds is None else round(milliseconds / 1000, 3)
 

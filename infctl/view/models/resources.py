@@ -349,7 +349,7 @@ class EventStatusView(View, frozen=True, kw_only=True):
 
 
 class EventView(View, frozen=True, kw_only=True, tag_field="kind", tag="Event"):
-    """A cluster event; retained for a few minutes."""
+    """A cluster event. etcd keeps it for a few minutes, and the gateways' history for 30 days."""
 
     api_version: ApiVersion
     metadata: Metadata

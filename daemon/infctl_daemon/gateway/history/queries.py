@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -17,7 +18,7 @@ from infctl.domain.ids import request_of
 from infctl.store import stamp
 from infctl.store.records.cluster import EventRecord
 from infctl.store.records.history import MAX_ROWS, RUNNING, Gap, HistoryAnswer, RequestRow, Sums, alias_of
-from infctl.store.usage_sums import DAY, UsageTable, cover
+from infctl.store.usage_sums import DAY, MINUTE, UsageTable, cover
 from infctl_daemon.gateway.history.schema import ROW_AS_JSON, select, select_rows
 from infctl_daemon.gateway.history.writer import SUM_SECONDS
 
@@ -53,6 +54,7 @@ class Query(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sort_by: Literal["age", "ttft", "duration", "tokens", "moves", "group", "state", "client"] = "age"
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_ROWS)] = 1000
     step_ms: Literal[0, 60_000, 3_600_000] = 0
+    split_minutes: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,10}(,|$))*$")] = ""  # shorter than milliseconds
     by: str = ""
     with_streams: bool = True
 
@@ -102,11 +104,14 @@ class HistoryReader:
 
     def read_usage(self) -> HistoryAnswer:
         query = self.query
-        table = UsageTable(query.since_ms, query.until_ms, query.step_ms, query.by.split(","))
+        splits = sorted(int(minute) * MINUTE for minute in query.split_minutes.split(",") if minute)
+        splits = [split for split in splits if query.since_ms < split < query.until_ms]
+        table = UsageTable(query.since_ms, query.until_ms, query.step_ms, query.by.split(","), splits)
         decoder = msgspec.json.Decoder(list[tuple[str, str, Sums]])
         statement = """SELECT start_ms, json_group_array(json_array("key", model, json(sums))) FROM sums
             WHERE length = ? AND start_ms >= ? AND start_ms < ? GROUP BY start_ms"""
-        for periods in cover(query.since_ms, query.until_ms, query.step_ms or DAY):
+        bounds = pairwise((query.since_ms, *splits, query.until_ms))
+        for periods in chain.from_iterable(cover(*period, query.step_ms or DAY) for period in bounds):
             for start_ms, text in self.connection.execute(statement, periods):  # the event loop runs between two
                 for key, model, sums in decoder.decode(text):
                     table.add(start_ms, key, model, sums)

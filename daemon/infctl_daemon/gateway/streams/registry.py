@@ -5,6 +5,7 @@ from collections.abc import Collection, Hashable
 
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.request import events as ev
+from infctl_daemon.gateway.request.timeline import Stage
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import LiveAttempt
@@ -140,6 +141,7 @@ class StreamRegistry:
                 observer.first_token(stream)
 
     def closed(self, stream: Stream) -> None:
+        stream.timeline.enter(Stage.DELIVERY, stream.context.now())
         if self.streams.pop(stream.id, None) is not None:
             for observer in self.observers:
                 observer.closed(stream)

@@ -26,7 +26,7 @@ from infctl_daemon.gateway.errors import INTERNAL_ERROR
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.options import JournalMode
-from infctl_daemon.gateway.request.timeline import Stage, Timeline
+from infctl_daemon.gateway.request.timeline import Timeline
 from infctl_daemon.gateway.streams.fence import Fence
 from infctl_daemon.gateway.streams.history import AttemptHistory, AttemptRecord
 from infctl_daemon.gateway.streams.output_buffer import OutputBuffer
@@ -575,7 +575,6 @@ class Stream:
             timer.cancel()
         self._timers.clear()
         self.pause()
-        self.timeline.enter(Stage.DELIVERY, self.context.now())
         self.ended.set()
         self._events.closed(self)
         self.fence.lost = _ignore_term  # breaks a reference cycle

@@ -5,7 +5,9 @@ import random
 import sqlite3
 import statistics
 import threading
+import time
 from contextlib import closing
+from datetime import datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -13,10 +15,12 @@ from msgspec.structs import replace
 
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.history import History
+from infctl.store.histogram import percentile_ms
 from infctl.store.records.cluster import EventRecord
 from infctl.store.stamp import ms_of, now_ms, text_of
-from infctl.store.usage_sums import DAY, HOUR, MINUTE, floor_to, percentile_ms
+from infctl.store.usage_sums import DAY, HOUR, MINUTE, floor_to
 from infctl.view.history.merge import RequestFilter, round_period
+from infctl.view.history.usage import list_midnights, usage_views
 from infctl_daemon.gateway.history import database as database_module
 from infctl_daemon.gateway.history import writer as writer_module
 from infctl_daemon.gateway.history.database import Batch, HistoryDatabase, HistorySettings
@@ -77,6 +81,22 @@ async def test_sums_of_any_period_equal_its_rows(settings, rng):
     for percent in (50, 95, 99):
         assert percentile_ms(total.ttft, percent) == pytest.approx(exact[percent - 1], rel=0.05)
     assert text_of(last_uses["a"]) == max(row.started_at for row in rows if row.key == "a")
+
+
+@pytest.mark.parametrize("zone", ["UTC0", "PST8", "IST-5:30"])
+async def test_days_are_local(settings, rng, monkeypatch, request, zone):
+    request.addfinalizer(time.tzset)
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", zone)
+        time.tzset()
+        today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0)
+        starts = [today - timedelta(days=days, hours=hours) for days in range(6) for hours in (1, 23)]
+        fill(settings, [make_row(start.timestamp() * 1000, rng) for start in starts], now_ms())
+        period = round_period((today - timedelta(days=6)).timestamp() * 1000, None, now_ms())
+        async with serving(settings) as gateway:
+            table = await ask(gateway).sum_usage(*period, 0, (), list_midnights(*period, now_ms()))
+        days = [(view.status.day, view.status.requests) for view in usage_views(table, ["day"], now_ms())]
+    assert days == [(f"{today - timedelta(days=ago):%Y-%m-%d}", 2) for ago in range(6, 0, -1)]
 
 
 async def test_tokens_and_waits_are_plotted_in_the_minutes_they_took(settings, rng):
