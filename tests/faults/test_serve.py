@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
+from datetime import UTC, datetime
 from pathlib import Path
 
 import httpx
@@ -182,11 +183,15 @@ def limit_and_revoke_during_a_stream(home):
     """The stream outlasts a change of its key, and its owner can read it."""
     body = {"prompt": "The", "max_tokens": 4000, "ignore_eos": True, "stream": True}
     url = f"{home.url}/v1/completions"
+    started_at = datetime.now(UTC).replace(microsecond=0)
     with httpx.stream("POST", url, json=body, headers={"x-api-key": KEY}, timeout=60, trust_env=False) as stream:
         key_id = home.infctl("auth", "key", "set", "amy", "--set", "models=[other]").split()[1].rstrip(":")
         wait_for(lambda: complete(home, KEY).status_code == 404)
         shown = home.infctl("streams", "show", stream.headers["x-infctl-request-id"], "--tokens", "-o", "json")
         assert '"text"' in shown
+        (listed,) = json.loads(home.infctl("auth", "key", "ls", "-o", "json"))["items"]
+        assert (listed["id"], listed["models"]) == (key_id, ["other"])
+        assert started_at <= datetime.fromisoformat(listed["lastUse"]) <= datetime.now(UTC)
         assert "no key is left" in home.run("auth", "key", "revoke", key_id).stderr
         assert "revocation of its API key" in stream.read().decode()
     assert [complete(home, key).status_code for key in (KEY, "")] == [401, 401]

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -23,6 +24,10 @@ from infctl.config.security.api_keys import Entry, load_keys
 from infctl.config.security.api_keys_edit import SHORTEST_SAFE_SECRET, add_entry, new_key, parse_changes, parse_secret
 from infctl.config.validation.yaml_source import read_file, read_text
 from infctl.domain.errors import UsageError
+from infctl.store.stamp import text_of
+lazy from infctl.client.query.history import QUICK_TIMEOUT_S, History
+lazy from infctl.client.state.read import read_prefixes
+lazy from infctl.view.humanize import age
 
 HELP = "Manage API keys."
 
@@ -54,7 +59,9 @@ Examples:
   infctl auth key set 3f2a9c01b7de --unset expires
 """
 
-LIST = """List the API keys of the cluster or of `infctl serve`, with their limits.
+LIST = """List the API keys of the cluster or of `infctl serve`, with their last use and their limits.
+
+The last use is when a request of any key with that name last started, by the gateways' request history.
 
 \b
 Examples:
@@ -189,15 +196,38 @@ def set_limits(
 
 
 def ls(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
-    async def read() -> dict[str, Entry]:
-        async with _open_keys(cluster_flags.resolve()) as api_keys:
-            return await api_keys.read()
-
     check_output(output, "table", "json", "yaml")
-    items = [{"id": key_id, **entry} for key_id, entry in run_async(read()).items()]
-    for item in items:
+    run_async(_list(cluster_flags.resolve(), output))
+
+
+async def _list(cluster_target: ClusterTarget, output: str) -> None:
+    async with _open_keys(cluster_target) as api_keys:
+        entries = await api_keys.read()
+    async with open_cluster(cluster_target) as (store, keys):
+        gateways = (await read_prefixes(store, keys, ("gateways",))).gateways
+    history = History(gateways, cluster_target, QUICK_TIMEOUT_S)
+    last_uses = await history.find_last_uses() if entries else {}
+    items = []
+    for key_id, entry in sorted(entries.items(), key=lambda item: item[1]["name"]):
+        name = entry["name"]
+        last_use = text_of(last_uses[name]) if name in last_uses else None
+        item = {"id": key_id, "name": name, "lastUse": last_use} | entry
         del item["sha256"]  # the id is its start
-    print_document({"items": items}, output)
+        items.append(item)
+    is_complete = history.answered and not history.missing
+    print_document({"items": [_to_row(item, is_complete) for item in items] if output == "table" else items}, output)
+    if entries and not is_complete:
+        reason = "; ".join(history.missing.values()) or "no gateway is running"
+        io.err(io.printable(f"note: keys may have been used later than shown: {reason}"))
+
+
+def _to_row(item: dict[str, Any], is_history_complete: bool) -> dict[str, Any]:
+    if item["lastUse"]:
+        last_use = f"{age(item['lastUse'], datetime.now(UTC))} ago"
+    else:
+        last_use = "-" if is_history_complete else "unknown"
+    models = {"models": ",".join(item["models"])} if "models" in item else {}
+    return item | {"lastUse": last_use} | models
 
 
 def revoke(
