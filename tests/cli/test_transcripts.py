@@ -67,6 +67,11 @@ SESSIONS: dict[str, str] = {
         slo
         ! slo
         slo -o csv""",
+    "usage": """
+        usage --since 2020-01-01 --until 2020-02-01
+        ! usage --since 2020-01-01 --until 2020-02-01 --by day,key -o csv
+        usage --by team
+        usage --since tuesday""",
     "logs": """
         logs group/a -n 1
         ! logs group/a -n 1
@@ -86,7 +91,9 @@ SESSIONS: dict[str, str] = {
     "streams.ls": """
         streams ls
         ! streams ls --group a
-        streams ls --state ended --client nobody""",
+        streams ls --state ended --client nobody
+        streams ls --since 1h --client nobody
+        streams ls --since 1h --node n1""",
     "streams.show": """
         streams show {s}
         ! streams show {s}

@@ -50,8 +50,8 @@ Examples:
 EXPORT = """Download an incident's bundle, or build one for any fault, as a tar.gz.
 
 A fault bundle contains the timeline, fault notices, the tail of the engine logs, the affected streams, groups and GPUs,
-and related GPU incident bundles. Keys, addresses, client names and prompts are redacted. Events are kept for only a few
-minutes, so export soon after the fault.
+and related GPU incident bundles. Keys, addresses, client names and prompts are redacted. Fault notices and streams'
+records are kept for only a few minutes, so export soon after the fault.
 
 \b
 Examples:

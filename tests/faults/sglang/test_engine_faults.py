@@ -7,6 +7,7 @@ that case the client must have received what the other group generates from the 
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 import time
@@ -110,6 +111,7 @@ async def stream_through_fault(
     expected = await uninterrupted(cluster, other, prompt)
     before = cluster.footprint(group)
     response = Seen()
+    sent_at = time.monotonic()
     task = asyncio.create_task(watch(cluster.url, body(prompt, tokens=TOKENS), response, group=group, timeout=180.0))
     try:
         await until(lambda: len(response.ids) >= FAULT_AT_TOKEN or task.done(), 60, f"{FAULT_AT_TOKEN} tokens")
@@ -126,6 +128,16 @@ async def stream_through_fault(
 
     record = await until(recorded, 20, "the record of its end")
     assert record.migrations == (0 if planned else 1)
+
+    async def explained() -> dict | None:
+        _, out, _ = await cluster.cli("explain", f"stream/{response.stream}", "-o", "json")
+        request = json.loads(out)["items"][0]["status"]["request"]
+        return request if request and request["outcome"] == "completed" else None
+
+    request = await until(explained, 30, "the history has its end", every=0.5)
+    assert request["outputTokens"] == TOKENS and (planned or request["times"]["recoverySeconds"])
+    # on a busy machine, the client and the gateway each wait for a core
+    assert sum(request["times"].values()) == pytest.approx(response.times[-1] - sent_at, rel=0.05, abs=1.5)
     moved = record.attempt > 1
     assert record.group == (other if moved else group)
     if moved and response.ids != expected:
