@@ -7,6 +7,7 @@ revocation but not make one; all hosts keep the same latest entries, so their li
 import contextlib
 import hmac
 import itertools
+import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
@@ -112,7 +113,9 @@ async def _revoke_again(registry: Registry, key: str, value: bytes) -> None:
     if kv is None or fingerprint(keys, key, kv.value) != fingerprint(keys, key, value):
         return
     write: Op = Delete(key)
-    subject = key.replace(keys.api_keys, "key/").replace(keys.join_tokens, "token/")
+    subject = key.replace(keys.join_tokens, "token/")
+    if key.startswith(keys.api_keys):  # not by its id, which would help a viewer to guess a weak secret
+        subject = f"key/{json.loads(kv.value)['name']}"
     if key.startswith(keys.identities):
         stored = decode_stored(Identity, kv.value)
         if stored.record.is_removed:

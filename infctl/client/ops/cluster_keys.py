@@ -61,7 +61,7 @@ class ClusterKeys:
             raise Conflict(f"this secret is already key {key_id} of {existing['name']}", hint=hint)
         if await self.was_revoked(entry):
             raise Conflict("this secret has been revoked", hint="generate a new key: leave out --from-file")
-        await self._put(entry, operator_event("key.created", f"key/{key_id}", "", entry["name"]))
+        await self._put(entry, _make_event("key.created", entry))
 
     async def change(self, name_or_id: str, changes: Entry) -> dict[str, str]:
         """Change one key, or all of a name. Return what changed in each, by id. Raises NotFound or Conflict."""
@@ -75,16 +75,20 @@ class ClusterKeys:
             new = change_entry(old, changes)
             summaries[key_id] = _describe_change(old, new)
             if summaries[key_id]:
-                event = operator_event("key.changed", f"key/{key_id}", "", f"{old['name']}: {summaries[key_id]}")
-                await self._put(new, event)
+                await self._put(new, _make_event("key.changed", new, summaries[key_id]))
         return summaries
 
     async def revoke(self, key_id: str) -> None:
         """Raises NotFound."""
-        if key_id not in await self.read():
+        if (entry := (await self.read()).get(key_id)) is None:
             raise NotFound("no key has this id", hint="ls shows the ids")  # it may be the secret itself
         revocation = put_revocation(self._keys, self._keys.api_keys + key_id, b"")
-        await self._delete(key_id, revocation, operator_event("key.revoked", f"key/{key_id}", ""))
+        await self._delete(key_id, revocation, _make_event("key.revoked", entry))
+
+
+def _make_event(kind: str, entry: Entry, message: str = "") -> EventRecord:
+    """Viewers read events, and with a key's id they could guess a weak secret."""
+    return operator_event(kind, f"key/{entry['name']}", "", message)
 
 
 def _describe_change(old: Entry, new: Entry) -> str:

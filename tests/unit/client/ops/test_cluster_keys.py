@@ -135,3 +135,13 @@ async def test_two_commands_do_not_lose_each_others_change(server, layout):
     await asyncio.gather(change("concurrent"), change("tokensPerMinute"))
     (key,) = load_keys(layout.api_keys).keys
     assert (key.concurrent, key.tokens_per_minute) == (7, 7)
+
+
+async def test_viewers_learn_nothing_of_a_weak_secret():
+    store = MemoryStore()
+    api_keys = ClusterKeys(store, KEYS)
+    await api_keys.add(AMY)
+    await api_keys.change(id_of(AMY), parse_changes(["concurrent=8"], []))
+    await api_keys.revoke(id_of(AMY))
+    events = [kv.value.decode() for kv in (await store.range(KEYS.events)).kvs]
+    assert len(events) == 3 and all("key/amy" in event and id_of(AMY) not in event for event in events)
