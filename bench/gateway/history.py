@@ -13,6 +13,7 @@ new process, with the files in the page cache. `get groups` is what any command 
 import argparse
 import asyncio
 import json
+import os
 import random
 import shutil
 import sqlite3
@@ -45,6 +46,7 @@ MODELS = ("tiny", "small", "large")
 WORKLOADS = {"smallest request": (16, 1, 4), "chat": (7000, 340, 16)}  # prompt and output tokens, and clients
 CPU_TARGET = 1.05
 QUERY_TARGET_SECONDS = 1.0
+DASHBOARD_TARGET_SECONDS = 2.0
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
@@ -159,18 +161,20 @@ async def _time_queries(folder: Path, count: int, rounds: int, report: dict[str,
         "usage for 30 days": ("usage", "--since", "30d"),
         "a listing of five minutes": ("streams", "ls", *period, "--sort-by", "ttft"),
         "explain": ("explain", f"stream/{row.id}"),
+        "the dashboard": ("dashboard", "--once"),
     }
     async with tolerant_cluster(folder, ("a",)) as cluster:
         await _start_gateways(cluster, original)
-        await asyncio.sleep(3)
+        await asyncio.to_thread(os.sync)  # or the kernel would write the copies meanwhile
         for name, words in commands.items():
             seconds = []
             for _ in range(1 + rounds):
                 began = time.monotonic()
                 code, output, error = await cluster.cli(*words)
                 seconds.append(time.monotonic() - began)
-                assert code == 0 and output and "missing" not in error, error
-            report["verdicts"].append(verdict.judge(f"seconds for {name}", seconds[1:], QUERY_TARGET_SECONDS))
+                assert code == 0 and output and "missing" not in output + error, error
+            target = DASHBOARD_TARGET_SECONDS if name == "the dashboard" else QUERY_TARGET_SECONDS
+            report["verdicts"].append(verdict.judge(f"seconds for {name}", seconds[1:], target))
 
 
 def table(report: dict[str, Any]) -> str:

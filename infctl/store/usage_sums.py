@@ -89,7 +89,7 @@ def add_sums(total: Sums, part: Sums) -> None:
 class UsageTable:
     """Sums from `since_ms` to `until_ms`, for whichever of key and model is in `by`, and for each `step`.
 
-    With a step of 0, the only periods begin at `since_ms` and at each of the ascending `splits`, such as midnights.
+    A period also begins at `since_ms` and at each of the ascending `splits`, such as midnights. The step may be 0.
     """
 
     since_ms: int
@@ -105,10 +105,9 @@ class UsageTable:
             add_sums(self.sums[start, key if "key" in self.by else "", model if "model" in self.by else ""], sums)
 
     def _find_start(self, period: int) -> int:
-        if self.step:
-            return floor_to(period, self.step)
         splits_before = bisect(self.splits, period)
-        return self.splits[splits_before - 1] if splits_before else self.since_ms
+        split = self.splits[splits_before - 1] if splits_before else self.since_ms
+        return max(split, floor_to(period, self.step)) if self.step else split
 
     def add_rows(self, rows: Iterable[RequestRow]) -> None:
         for labels, sums in sum_by_minute(rows).items():

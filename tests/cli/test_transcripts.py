@@ -70,6 +70,7 @@ SESSIONS: dict[str, str] = {
     "usage": """
         usage --since 2020-01-01 --until 2020-02-01
         ! usage --since 2020-01-01 --until 2020-02-01 --by day,key -o csv
+        usage --since 2020-01-01T10:05Z --until 2020-01-01T10:10Z
         usage --by team
         usage --since tuesday""",
     "logs": """

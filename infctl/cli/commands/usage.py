@@ -20,7 +20,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import PartialFailure, UsageError
 from infctl.store.stamp import now_ms
 from infctl.store.usage_sums import HOUR, UsageTable
-from infctl.view.history.merge import format_time, round_period
+from infctl.view.history.merge import format_period, round_period
 from infctl.view.history.usage import CSV_FIELDS, DIMENSIONS, csv_row, list_midnights, usage_table, usage_views
 from infctl.view.models.base import as_document
 from infctl.view.models.resources import as_list
@@ -60,6 +60,9 @@ def usage(
     if unknown := [name for name in fields if name not in DIMENSIONS]:
         raise UsageError(f"--by: unknown field {unknown[0]!r}", hint=f"some of: {', '.join(DIMENSIONS)}")
     since_ms, until_ms = round_period(*parse_period(since, until, timedelta(days=1), datetime.now()), now_ms())
+    if since_ms == until_ms:
+        hint = "usage knows minutes, and after three days hours; infctl streams ls --since lists single requests"
+        raise UsageError("the period is too short", hint=hint)
     history, table = run_async(_read(since_ms, until_ms, fields, cluster_flags))
     documents = [as_document(view) for view in usage_views(table, fields, now_ms())]
     statuses = [document["status"] for document in documents]
@@ -71,7 +74,7 @@ def usage(
         _print_csv(statuses, fields, headers=not no_headers)
     else:
         now = datetime.now().astimezone()
-        period = f"from {format_time(since_ms, now)} to {format_time(min(until_ms, now_ms()), now)} ({now.tzname()})"
+        period = format_period(since_ms, min(until_ms, now_ms()), now)
         titles, *rows = usage_table(statuses, fields, wide=output == "wide")
         if rows:
             print_cells(titles, rows, headers=not no_headers, right=range(len(fields), len(titles)))
@@ -92,11 +95,8 @@ async def _read(
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         history = History((await read_prefixes(store, keys, ("gateways",))).gateways, cluster_target)
-    if "hour" in fields:
-        table = await history.sum_usage(since_ms, until_ms, HOUR, fields)
-    else:
-        midnights = list_midnights(since_ms, until_ms, now_ms()) if "day" in fields else []
-        table = await history.sum_usage(since_ms, until_ms, 0, fields, midnights)
+    midnights = list_midnights(since_ms, until_ms, now_ms()) if "day" in fields else []
+    table = await history.sum_usage(since_ms, until_ms, HOUR if "hour" in fields else 0, fields, midnights)
     history.check_answered()
     return history, table
 

@@ -73,8 +73,8 @@ class History:
         )
         table = UsageTable(since_ms, until_ms, step_ms, by, splits)
         for answer in answers:
-            for start_ms, key, model, sums in answer.sums:
-                table.add(max(since_ms, start_ms), key, model, sums)  # the first hour may have begun earlier
+            for entry in answer.sums:
+                table.add(*entry)
         table.add_rows(list_unfinished(answers))
         return table
 
@@ -98,6 +98,9 @@ class History:
         now = datetime.now().astimezone()
         self.missing |= list_gone(answers, group_workers(self.gateways), now)
         self.gaps |= dict.fromkeys(list_gaps(answers, now))
+        for name, workers in group_workers(self.gateways).items():
+            if any(worker.stats.get("history_behind") for worker in workers):
+                self.missing.setdefault(name, f"the latest history of gateway/{name} is missing: it cannot write now")
         return answers
 
     async def _ask(self, route: str, **parameters: object) -> list[HistoryAnswer]:

@@ -85,7 +85,7 @@ class Sums(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """Requests that the history lacks. Without a number of `rows`, the gateway was killed after `since_ms`."""
+    """Requests that the history lacks. Without a number of `rows`, the gateway was killed or could not write."""
 
     gateway: str
     since_ms: int

@@ -97,12 +97,18 @@ def list_gone(answers: Sequence[HistoryAnswer], running: Collection[str], now: d
 
 def list_gaps(answers: Sequence[HistoryAnswer], now: datetime) -> Iterator[str]:
     for gap in (gap for answer in answers for gap in answer.gaps):
-        since = format_time(gap.since_ms, now)
+        period = format_period(gap.since_ms, gap.until_ms, now)
         if gap.rows is None:
-            yield f"gateway/{gap.gateway} was killed or stopped writing at {since}, so figures there are lower bounds"
+            yield f"gateway/{gap.gateway} was killed or could not write, so the figures {period} are lower bounds"
         else:
-            until = format_time(gap.until_ms, now)
-            yield f"gateway/{gap.gateway} could not record {gap.rows} requests that started from {since} to {until}"
+            yield f"gateway/{gap.gateway} could not record {gap.rows} requests that started {period}"
+
+
+def format_period(since_ms: float, until_ms: float, now: datetime) -> str:
+    """Leave out the dates only if both are today's."""
+    since, until = (datetime.fromtimestamp(time_ms / 1000) for time_ms in (since_ms, until_ms))
+    pattern = "%H:%M:%S" if since.date() == until.date() == now.date() else "%Y-%m-%d %H:%M:%S"
+    return f"from {since:{pattern}} to {until:{pattern}}"
 
 
 def format_time(time_ms: float, now: datetime) -> str:

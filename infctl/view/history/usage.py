@@ -1,10 +1,10 @@
 """The documents, table and CSV of `infctl usage`."""
 
 import re
+from bisect import bisect
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import datetime, time, timedelta
-from itertools import pairwise
 from typing import Any
 
 from infctl.store.histogram import Histogram, percentile_ms
@@ -16,8 +16,9 @@ from infctl.view.humanize import latency
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 
-_PERIOD_FORMATS = {"hour": "%Y-%m-%d %H:%M%z", "day": "%Y-%m-%d"}  # the offset tells apart an hour that comes twice
-DIMENSIONS = (*_PERIOD_FORMATS, "key", "model")
+DIMENSIONS = ("hour", "day", "key", "model")
+_HOUR = "%Y-%m-%d %H:%M%z"  # the offset tells apart an hour that comes twice
+_DAY = "%Y-%m-%d"
 _COUNTS = {
     "REQUESTS": "requests",
     "FAILED": "failed",
@@ -93,13 +94,11 @@ def list_midnights(since_ms: int, until_ms: int, now_ms: float) -> list[int]:
 def usage_views(table: UsageTable, by: Collection[str], now_ms: float) -> list[UsageView]:
     """Return a view for each combination of `by`: in the order of time, and then the heaviest first."""
     totals: dict[tuple[str | None, ...], Sums] = defaultdict(Sums)
-    ends = dict(pairwise((table.since_ms, *table.splits, min(table.until_ms, now_ms))))
+    midnights = (table.since_ms, *table.splits, min(table.until_ms, now_ms))
     for (start_ms, key, model), sums in table.sums.items():
-        # a day is named after its middle, because a midnight may have been rounded down
-        moment_ms = start_ms if table.step else (start_ms + ends[start_ms]) / 2
-        moment = datetime.fromtimestamp(moment_ms / 1000).astimezone()
-        labels = {name: moment.strftime(pattern) for name, pattern in _PERIOD_FORMATS.items() if name in by}
-        labels |= {"key": key, "model": model}
+        day_number = bisect(table.splits, start_ms)
+        noon_ms = (midnights[day_number] + midnights[day_number + 1]) / 2  # a midnight may have been rounded down
+        labels = {"hour": _format(start_ms, _HOUR), "day": _format(noon_ms, _DAY), "key": key, "model": model}
         add_sums(totals[tuple(labels[name] if name in by else None for name in DIMENSIONS)], sums)
     since = text_of(table.since_ms)
     until = text_of(min(table.until_ms, now_ms))
@@ -138,8 +137,12 @@ def usage_views(table: UsageTable, by: Collection[str], now_ms: float) -> list[U
 
 
 def _sort_key(total: tuple[tuple[str | None, ...], Sums]) -> tuple[object, ...]:
-    labels, sums = total
-    return *labels[: len(_PERIOD_FORMATS)], -sums.prompt_tokens - sums.output_tokens, labels
+    (hour, day, *names), sums = total
+    return hour, day, -sums.prompt_tokens - sums.output_tokens, names
+
+
+def _format(time_ms: float, pattern: str) -> str:
+    return datetime.fromtimestamp(time_ms / 1000).astimezone().strftime(pattern)
 
 
 def percentile_seconds(histogram: Histogram, percent: float) -> float | None:

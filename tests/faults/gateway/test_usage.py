@@ -274,5 +274,7 @@ async def test_history_waits_out_a_full_disk(stage):
         return answer["id"].removeprefix("cmpl-") in (await stage.cluster.cli("streams", "ls", "--since", "5m"))[1]
 
     await until(is_reported, 30, "doctor reports the history", every=1.0)
+    code, _, error = await stage.cluster.cli("usage")
+    assert code == 7 and "gateway/gw1 is missing: it cannot write now" in error
     resource.prlimit(pid, resource.RLIMIT_FSIZE, limits)
     await until(is_remembered, 30, "the request is written", every=1.0)

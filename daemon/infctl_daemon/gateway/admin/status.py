@@ -93,6 +93,7 @@ class GatewayStatus:
             "quarantined": self.table.quarantined(),
             "own_trouble": self.context.trouble,
             "history_trouble": self.usage.history.problem if self.usage.history else "",
+            "history_behind": self.usage.history is not None and self.usage.history.is_behind,
             "access_log_trouble": self.usage.access_log.problem if self.usage.access_log else "",
         }
 

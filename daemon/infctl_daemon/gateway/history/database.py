@@ -9,7 +9,7 @@ import shutil
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -30,7 +30,9 @@ MAX_CUT_ROWS = 20_000  # every query reads them; thirty kills of a full gateway 
 MIN_BYTES = 64 << 20  # on a disk that others have filled, deleting a smaller history would help nobody
 FULL_SHARE = 0.95  # of the limit; the rest is for the rows that come before the next deletion
 WAL_BYTES = 16 << 20  # four times its usual size, to which it returns after a long query
-_KEEP_LATER_TIME = "ON CONFLICT (kind, name) DO UPDATE SET seen_ms = max(seen_ms, excluded.seen_ms)"
+_WIDEN_TIMES = """ON CONFLICT (kind, name) DO UPDATE
+    SET first_ms = min(first_ms, excluded.first_ms), seen_ms = max(seen_ms, excluded.seen_ms)"""
+_UPDATE_WRITER = "ON CONFLICT (writer) DO UPDATE SET seen_ms = excluded.seen_ms, has_stopped = excluded.has_stopped"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class Batch:
 
 
 class HistoryDatabase:
-    """One process's connection. All methods raise sqlite3.Error or OSError, after which the file is opened again."""
+    """One process's connection. All methods raise sqlite3.Error or OSError. A moved file is made again."""
 
     def __init__(self, settings: HistorySettings, gateway: str) -> None:
         self._settings = settings
@@ -74,30 +76,33 @@ class HistoryDatabase:
         if not path.exists():  # closing a descriptor of the file would drop the locks of a query in this process
             path.touch(0o600)  # an id lets anyone resume an anonymous client's stream
         self._inode = path.stat().st_ino
-        connection = self._connection = sqlite3.connect(path, timeout=LOCK_SECONDS, autocommit=True)
-        (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version > FORMAT:
-            raise sqlite3.DatabaseError("a later release of infctl has written it")
-        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = NORMAL")
-        connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
-        connection.executescript(TABLES)
+        with ExitStack() as on_failure:
+            connection = on_failure.enter_context(closing(sqlite3.connect(path, timeout=LOCK_SECONDS, autocommit=True)))
+            (version,) = connection.execute("PRAGMA user_version").fetchone()
+            if version > FORMAT:
+                raise sqlite3.DatabaseError("a later release of infctl has written it")
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+            connection.execute("PRAGMA journal_mode = WAL")
+            connection.execute("PRAGMA synchronous = NORMAL")
+            connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
+            connection.executescript(TABLES)
+            on_failure.pop_all()
         return connection
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
+        """The connection outlasts an error: without one, queries would need new files on a disk that may be full."""
+        path = self._settings.path
+        if not path.exists() or path.stat().st_ino != self._inode:
+            self.close()
+        connection = self._connection = self._connection or self._open()
+        connection.execute("BEGIN IMMEDIATE")
         try:
-            path = self._settings.path
-            if not path.exists() or path.stat().st_ino != self._inode:
-                self.close()
-            connection = self._connection or self._open()
-            connection.execute("BEGIN IMMEDIATE")
             yield connection
             connection.execute("COMMIT")
-        except sqlite3.Error, OSError:
-            self.close()
-            raise
+        finally:
+            if connection.in_transaction:
+                connection.execute("ROLLBACK")
 
     def write(self, batch: Batch, now_ms: int) -> None:
         with self._transaction() as connection:
@@ -110,11 +115,10 @@ class HistoryDatabase:
             insert(connection, "gaps", [astuple(batch.gap)] if batch.gap else [])
             if batch.peers:
                 names = [("gateway", self._gateway), *(("peer", name) for name in batch.peers)]
-                insert(connection, "last_seen", [(kind, name, now_ms) for kind, name in names])
-            if batch.is_last:
-                connection.execute("DELETE FROM writers WHERE writer = ?", (self._writer,))
-            else:
-                insert(connection, "writers", [(self._writer, self._gateway, now_ms)])
+                insert(connection, "last_seen", [(kind, name, now_ms, now_ms) for kind, name in names], _WIDEN_TIMES)
+            insert(
+                connection, "writers", [(self._writer, self._gateway, now_ms, now_ms, batch.is_last)], _UPDATE_WRITER
+            )
 
     def _write_unfinished(self, connection: sqlite3.Connection, rows: dict[int, RequestRow | None]) -> None:
         insert(connection, "unfinished", [(self._writer, serial, *astuple(row)) for serial, row in rows.items() if row])
@@ -128,9 +132,9 @@ class HistoryDatabase:
             rows = select_rows(connection, "requests WHERE number > ? ORDER BY number LIMIT ?", summed, ROWS_AT_ONCE)
             if rows:
                 _write_sums(connection, rows)
-                started_at = {row.key: row.started_at for row in sorted(rows, key=lambda row: row.started_at)}
-                last_uses = [("key", key, int(stamp.ms_of(at))) for key, at in started_at.items()]
-                insert(connection, "last_seen", last_uses, _KEEP_LATER_TIME)
+                last_rows = {row.key: row for row in sorted(rows, key=lambda row: row.started_at)}
+                last_uses = {key: int(stamp.ms_of(row.started_at)) for key, row in last_rows.items()}
+                insert(connection, "last_seen", [("key", key, at, at) for key, at in last_uses.items()], _WIDEN_TIMES)
                 connection.execute("UPDATE about SET summed = ?", (summed + len(rows),))  # numbers have no gaps
         return len(rows) == ROWS_AT_ONCE
 
@@ -151,8 +155,7 @@ class HistoryDatabase:
                 _delete(connection, table, "started_at < ?", stamp.text_of(oldest_sum_ms))
             for table, column in (("writers", "seen_ms"), ("last_seen", "seen_ms"), ("gaps", "until_ms")):
                 _delete(connection, table, f"{column} < ?", oldest_sum_ms)
-            surplus = "rowid <= (SELECT rowid FROM unfinished ORDER BY rowid DESC LIMIT 1 OFFSET ?)"
-            _delete(connection, "unfinished", surplus, MAX_CUT_ROWS)
+            _delete_surplus_cut_rows(connection)
         return ROWS_AT_ONCE in counts
 
     def make_room(self) -> bool:
@@ -205,6 +208,14 @@ def _delete(
     """Delete up to `count` rows, and return their number."""
     chosen = f"SELECT rowid FROM {table} WHERE {condition} LIMIT {count}"
     return connection.execute(f"DELETE FROM {table} WHERE rowid IN ({chosen})", values).rowcount
+
+
+def _delete_surplus_cut_rows(connection: sqlite3.Connection) -> None:
+    """They become a gap, because summing them would count those twice that another gateway has finished."""
+    surplus = f"unfinished WHERE rowid <= (SELECT rowid FROM unfinished ORDER BY rowid DESC LIMIT {MAX_CUT_ROWS}, 1)"
+    times = "1000 * strftime('%s', min(started_at)), 1000 * strftime('%s', max(started_at))"
+    connection.execute(f"INSERT INTO gaps SELECT gateway_id, {times}, count(*) FROM {surplus} GROUP BY gateway_id")
+    connection.execute(f"DELETE FROM {surplus}")
 
 
 def _delete_orphaned_aliases(connection: sqlite3.Connection) -> int:

@@ -28,6 +28,11 @@ SILENT_MS = int(3 * SUM_SECONDS * 1000)  # a live process writes at least every 
 BUSY_SILENT_MS = 10_000  # and every 2 s while it has requests
 MAX_NAMESAKES = 20  # clients may use one id again and again
 _END_OF_TIME_MS = 253_370_764_800_000  # the year 9999
+# A process that went silent was killed, or could not write. That lasted until another one could, or lasts until now.
+_SILENCES = f"""SELECT gateway, seen_ms, coalesce((
+        SELECT min(max(first_ms, silent.seen_ms + {int(SUM_SECONDS * 1000)})) FROM writers
+        WHERE first_ms > silent.seen_ms OR seen_ms > silent.seen_ms + {SILENT_MS}
+    ), ?1), NULL FROM writers AS silent WHERE NOT has_stopped AND seen_ms < ?1 - {SILENT_MS}"""
 _ORDERS = {
     "age": "started_at",
     "ttft": "coalesce(ttft_ms, duration_ms) DESC",
@@ -148,25 +153,24 @@ class HistoryReader:
             self.connection,
             tuple[str, int, int, int | None],
             'json_array(gateway, since_ms, until_ms, "rows")',
-            """(SELECT * FROM gaps UNION ALL SELECT gateway, seen_ms, seen_ms + ?, NULL FROM writers WHERE seen_ms < ?)
-            WHERE until_ms >= ? AND since_ms < ?""",
-            *(int(SUM_SECONDS * 1000), self.now_ms - SILENT_MS, self.query.since_ms, self.query.until_ms),
+            f"(SELECT * FROM gaps UNION ALL {_SILENCES}) WHERE until_ms >= ?2 AND since_ms < ?3",
+            *(self.now_ms, self.query.since_ms, self.query.until_ms),
         )
-        peers = self._read_last_seen("peer")
         return HistoryAnswer(
             database=database,
             gateways=list(self._read_last_seen("gateway")),
-            peers={name: seen_ms for name, seen_ms in peers.items() if seen_ms + SILENT_MS >= self.query.since_ms},
+            peers=self._read_last_seen("peer", self.query.since_ms - SILENT_MS, self.query.until_ms + SILENT_MS),
             gaps=[Gap(*gap) for gap in gaps],
         )
 
-    def _read_last_seen(self, kind: str) -> dict[str, int]:
-        source = "last_seen WHERE kind = ?"
-        return dict(select(self.connection, tuple[str, int], "json_array(name, seen_ms)", source, kind))
+    def _read_last_seen(self, kind: str, since_ms: int = 0, until_ms: int = _END_OF_TIME_MS) -> dict[str, int]:
+        source = "last_seen WHERE kind = ? AND seen_ms >= ? AND first_ms < ?"
+        item = "json_array(name, seen_ms)"
+        return dict(select(self.connection, tuple[str, int], item, source, kind, since_ms, until_ms))
 
     def _add_unfinished(self, answer: HistoryAnswer, condition: str, *values: object) -> None:
         """A request has been cut if its process has stopped writing. Should that wake up, it runs again."""
-        item = f"json_array({ROW_AS_JSON}, coalesce(seen_ms, 0))"
+        item = f"json_array({ROW_AS_JSON}, CASE has_stopped WHEN 0 THEN seen_ms ELSE 0 END)"
         source = f"unfinished LEFT JOIN writers USING (writer) WHERE {condition}"
         for row, seen_ms in select(self.connection, tuple[RequestRow, int], item, source, *values):
             if row.outcome == RUNNING and seen_ms < self.now_ms - BUSY_SILENT_MS:

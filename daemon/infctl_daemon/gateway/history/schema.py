@@ -19,7 +19,7 @@ COLUMNS = ", ".join(f'"{name}"' for name in RequestRow.__struct_fields__)
 ROW_AS_JSON = "json_object({})".format(", ".join(f"'{name}', \"{name}\"" for name in RequestRow.__struct_fields__))
 
 # `requests` up to the number `summed` are in `sums`. `unfinished` ones are in neither, because another gateway may
-# finish them; `takeovers` are those that this one did. A row of `writers` is a process that has not stopped cleanly.
+# finish them; `takeovers` are those that this one did. `writers` are the processes that have written here.
 # `last_seen` has the kinds "key", "peer" and "gateway", which is one that wrote here.
 TABLES = f"""
 BEGIN IMMEDIATE;
@@ -35,9 +35,9 @@ CREATE INDEX IF NOT EXISTS aliases_by_name ON aliases (alias);
 CREATE TABLE IF NOT EXISTS sums (length, start_ms, "key", model, sums, UNIQUE (length, start_ms, "key", model));
 CREATE TABLE IF NOT EXISTS events (name PRIMARY KEY, at, subject, record);
 CREATE INDEX IF NOT EXISTS events_by_time ON events (at);
-CREATE TABLE IF NOT EXISTS writers (writer PRIMARY KEY, gateway, seen_ms);
+CREATE TABLE IF NOT EXISTS writers (writer PRIMARY KEY, gateway, first_ms, seen_ms, has_stopped);
 CREATE TABLE IF NOT EXISTS gaps (gateway, since_ms, until_ms, "rows");
-CREATE TABLE IF NOT EXISTS last_seen (kind, name, seen_ms, PRIMARY KEY (kind, name));
+CREATE TABLE IF NOT EXISTS last_seen (kind, name, first_ms, seen_ms, PRIMARY KEY (kind, name));
 PRAGMA user_version = {FORMAT};
 COMMIT;
 """

@@ -112,6 +112,11 @@ class HistoryWriter:
                     await asyncio.sleep(0.01)
 
     @property
+    def is_behind(self) -> bool:
+        """Whether rows wait for the disk, so that queries lack them."""
+        return bool(self._error) or (self._writing is not None and time.monotonic() > self._flushed_at + SLOW_SECONDS)
+
+    @property
     def problem(self) -> str:
         """What `doctor` reports, as "cause; hint", or ""."""
         now = time.monotonic()
@@ -119,7 +124,7 @@ class HistoryWriter:
         if self._error:
             hint = f"free space for {self._path}, check its permissions, or move it away if it is damaged"
             return f"cannot write its request history ({self._error}){lost}; {hint}"
-        if self._writing is not None and now > self._flushed_at + SLOW_SECONDS:
+        if self.is_behind:
             return f"has waited {now - self._flushed_at:.0f} s to write its request history{lost}; check {self._path}"
         return f"could not write its request history for a while{lost}; infctl usage says when" if lost else ""
 

@@ -84,19 +84,21 @@ async def test_sums_of_any_period_equal_its_rows(settings, rng):
 
 
 @pytest.mark.parametrize("zone", ["UTC0", "PST8", "IST-5:30"])
-async def test_days_are_local(settings, rng, monkeypatch, request, zone):
+@pytest.mark.parametrize("step_ms", [0, HOUR])
+async def test_days_are_local(settings, rng, monkeypatch, request, zone, step_ms):
     request.addfinalizer(time.tzset)
     with monkeypatch.context() as patch:
         patch.setenv("TZ", zone)
         time.tzset()
         today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0)
         starts = [today - timedelta(days=days, hours=hours) for days in range(6) for hours in (1, 23)]
+        starts += [today - timedelta(days=1, minutes=minutes) for minutes in (-1, 1)]
         fill(settings, [make_row(start.timestamp() * 1000, rng) for start in starts], now_ms())
         period = round_period((today - timedelta(days=6)).timestamp() * 1000, None, now_ms())
         async with serving(settings) as gateway:
-            table = await ask(gateway).sum_usage(*period, 0, (), list_midnights(*period, now_ms()))
+            table = await ask(gateway).sum_usage(*period, step_ms, (), list_midnights(*period, now_ms()))
         days = [(view.status.day, view.status.requests) for view in usage_views(table, ["day"], now_ms())]
-    assert days == [(f"{today - timedelta(days=ago):%Y-%m-%d}", 2) for ago in range(6, 0, -1)]
+    assert days == [(f"{today - timedelta(days=ago):%Y-%m-%d}", 3 if ago <= 2 else 2) for ago in range(6, 0, -1)]
 
 
 async def test_tokens_and_waits_are_plotted_in_the_minutes_they_took(settings, rng):
@@ -177,8 +179,36 @@ async def test_gateways_without_an_answer_are_named(settings, rng):
     async with serving(settings) as gateway, serving(None, "off") as off:
         history = ask(gateway, off, replace(gateway, gateway="silent", stats={"admin": ""}))
         assert (await total_of(history, now_ms() - HOUR)).requests == 1
+        earlier = ask(gateway)
+        await earlier.sum_usage(*round_period(now_ms() - 9 * DAY, now_ms() - 8 * DAY, now_ms()), 0, ())
+    assert not earlier.notes
     assert set(history.missing) == {"gone", "off", "silent"}
     assert "retentionDays is 0" in history.missing["off"]
+
+
+async def test_a_time_without_writes_is_a_gap_until_another_process_writes(settings, rng):
+    async def list_notes(minutes_ago):
+        history = ask(gateway)
+        await history.sum_usage(*round_period(now_ms() - minutes_ago * MINUTE, None, now_ms()), 0, ())
+        return history.notes
+
+    write(settings, Batch(), now_ms() - HOUR)
+    async with serving(settings) as gateway:
+        assert ["could not write" in note for note in await list_notes(5)] == [True]
+        write(settings, Batch(is_last=True), now_ms() - 10 * MINUTE)
+        assert not await list_notes(5)
+        assert await list_notes(15)
+
+
+async def test_cut_requests_beyond_their_bound_become_a_gap(settings, rng, monkeypatch):
+    monkeypatch.setattr(database_module, "MAX_CUT_ROWS", 2)
+    rows = [make_row(now_ms() - HOUR, rng, outcome="running") for _ in range(5)]
+    write(settings, Batch(unfinished=dict(enumerate(rows)), is_last=True), now_ms())
+    fill(settings, [], now_ms())
+    async with serving(settings) as gateway:
+        history = ask(gateway)
+        assert (await total_of(history, now_ms() - DAY)).cut == 2
+    assert ["could not record 3 requests" in note for note in history.notes] == [True]
 
 
 async def write_until(writer, condition, description):
