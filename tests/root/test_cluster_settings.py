@@ -110,6 +110,19 @@ def test_doctor_shows_edited_files(site):
     assert read_warnings(site, "settings") == ["the cluster's settings override node.logLevel of node/gpu-2"]
 
 
+def test_the_access_log_needs_no_edit_of_the_unit_and_usage_outlasts_restarts(site):
+    def count_requests():
+        rows = site.as_amy(CONTROL, "infctl usage --by key -o csv --no-headers").splitlines()
+        return next(int(row.split(",")[3]) for row in rows if row.startswith("first,"))
+
+    log = "/var/log/infctl-gateway/access.log"
+    site.as_amy(CONTROL, f"infctl cluster config set gateway.accessLog={log}")
+    before = count_requests()
+    site.stream(CONTROL, trust_only(site.company))
+    until(lambda: '"outcome":"completed"' in site.run(CONTROL, f"cat {log}"), "the log has the request")
+    until(lambda: count_requests() == before + 1, "usage has it too")
+
+
 def test_an_upgrade_goes_back_if_a_service_fails(site):
     package = next(site.path(CONTROL, PIPX_VENV).glob("lib/*/site-packages/infctl_daemon"))
     show = "systemctl show -p ExecStart infctl-{cluster,gateway,noded} | grep -o '/opt/infctl/[^/]*' | sort -u"
