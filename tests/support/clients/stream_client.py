@@ -33,6 +33,8 @@ class Seen:
     position: int = 0
     mark: str = ""
     came_back: list[float] = field(default_factory=list)
+    _checked: int = 0  # the number of ids in `_crc`; checking all for each frame would starve a test with long streams
+    _crc: int = 0
 
     @property
     def stream(self) -> str:
@@ -56,7 +58,10 @@ class Seen:
             self.position = int(position)
             if self.position != len(self.ids):
                 self.broken.append(f"position {position} with {len(self.ids)} ids")
-            if int(digest, 16) != zlib.crc32(struct.pack(f"<{len(self.ids)}I", *self.ids)):
+            new_ids = self.ids[self._checked :]
+            self._crc = zlib.crc32(struct.pack(f"<{len(new_ids)}I", *new_ids), self._crc)
+            self._checked = len(self.ids)
+            if int(digest, 16) != self._crc:
                 self.broken.append(f"digest of {position} does not fit its ids")
         elif raw.startswith(": "):
             self.comments.append(raw[2:])
