@@ -134,7 +134,8 @@ async def test_undo_restores_canary(operator: Operator) -> None:
 
     await operator.infctl("rollout", "undo", POOL, "--yes")
     assert (await ask(operator, "tiny")).ids == old_ids
-    assert await operator.cluster.read_record(operator.cluster.keys.pool_spec("tiny"), PoolSpec) == old_spec
+    spec = await operator.cluster.read_record(operator.cluster.keys.pool_spec("tiny"), PoolSpec)
+    assert replace(spec, change_note=old_spec.change_note) == old_spec  # the undo has its own note
 
 
 @pytest.mark.simulated
