@@ -33,7 +33,7 @@ def intent_lines(snapshot: Snapshot, now: datetime, width: int, max_lines: int) 
 
 def _rollout_lines(snapshot: Snapshot) -> Iterator[str]:
     for name, status in sorted(snapshot.pool_status.items()):
-        if status.state not in _FINAL_STATES:
+        if status.rollout_state not in _FINAL_STATES:
             roles = status.roles.values()
             updated = f"{sum(role.updated for role in roles)} of {sum(role.groups for role in roles)} updated"
             yield f"rollout pool/{name}: {', '.join(filter(None, (status.state, updated, status.message)))}"

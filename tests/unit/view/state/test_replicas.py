@@ -119,6 +119,7 @@ def test_a_crash_is_no_rollout() -> None:
     text = page_text(page(snapshot, Kind.POOL, "p"))
     assert "a loads" in text and "progressing" not in text
     assert [check.message for check in check_operations(snapshot, 0)] == ["pool/p: a loads"]
+    assert intent_lines(snapshot, NOW, 80, 3) == []
 
 
 def test_a_rollout_shows_its_progress_and_its_old_groups() -> None:
