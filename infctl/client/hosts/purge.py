@@ -59,5 +59,7 @@ def purge() -> list[Path]:
     for folder in folders:
         with contextlib.suppress(OSError):  # only an empty one goes
             folder.rmdir()
-    kept = [path for folder in (CACHE, STATE, FOLDER, installation.COPIES) for path in sorted(folder.glob("*"))]
-    return [*kept, *sorted(units.UNITS.glob("infctl-*.service.d"))]
+    remaining_paths = [
+        path for folder in (CACHE, STATE, FOLDER, installation.COPIES) for path in sorted(folder.glob("*"))
+    ]
+    return [*remaining_paths, *sorted(units.UNITS.glob("infctl-*.service.d"))]

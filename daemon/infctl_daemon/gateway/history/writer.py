@@ -22,7 +22,7 @@ from infctl_daemon.gateway.history.database import Batch, HistoryDatabase, Histo
 MAX_QUEUED_ROWS = 50_000  # about 30 MB while the disk hangs
 SUM_SECONDS = 10.0  # queries sum the newer rows themselves
 DELETE_SECONDS = 600.0  # nothing beside a retention of days
-RETRY_SECONDS = 1.0
+RETRY_SECONDS = 1.0  # cheap on a full disk, and `doctor` is content soon after it has room
 SLOW_SECONDS = 10.0  # longer than a wait for another worker's transaction
 CLOSE_SECONDS = 2.0  # a hung disk must not delay a restart
 GAP_REPORT_SECONDS = 86_400.0  # so that a daily run of `doctor` sees it

@@ -38,8 +38,8 @@ def test_models_backups_and_foreign_programs_stay(host):
     sglang.LINK.symlink_to("sglang-1")
     installation.COMMAND.symlink_to(host / "opt/0.6.0-1/bin/infctl")
     (host / "state/engine/models").symlink_to(host / "cache")
-    kept = [os.path.relpath(path, host) for path in purge.purge()]
-    assert kept == ["cache/huggingface", "state/snapshots.old-1", "opt/mine"]
+    remaining_paths = [os.path.relpath(path, host) for path in purge.purge()]
+    assert remaining_paths == ["cache/huggingface", "state/snapshots.old-1", "opt/mine"]
     assert list_files(host) == KEPT
 
 

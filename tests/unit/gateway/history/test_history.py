@@ -135,9 +135,9 @@ async def test_a_full_file_drops_its_oldest_rows_and_keeps_their_sums(settings, 
         fill(settings, rows[first : first + 200], now_ms())
     assert settings.path.stat().st_size < 1.1 * 2**20
     async with serving(settings) as gateway:
-        kept = await list_all(ask(gateway))
-        assert len(kept) > 2000
-        assert kept == rows[-len(kept) :]
+        remaining_rows = await list_all(ask(gateway))
+        assert len(remaining_rows) > 2000
+        assert remaining_rows == rows[-len(remaining_rows) :]
         assert (await total_of(ask(gateway))).requests == len(rows)
 
 
